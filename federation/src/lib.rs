@@ -1,16 +1,16 @@
 //! The federation's shared state: a registry that gateways replicate with Raft.
 //!
-//! | module | content |
-//! | --- | --- |
-//! | [`rpc`] | gRPC between gateways: the server, client channels, the caller's identity |
-//! | [`raft`] | the replicated registry: log, state machine, network, elections, snapshots, writes |
-//! | [`member`] | founding, joining, restoring and recovering a federation; signing of gateway certificates |
-//! | [`node`] | one running replica, assembled from these parts |
-//! | [`exports`], [`publish`] | writes the local catalog to the registry; builds the view that data planes read |
-//! | [`own_identity`] | renews the gateway's certificates, also after a long absence |
-//! | [`addresses`], [`signing`] | the leader's background tasks: releasing addresses, requiring signatures |
+//! Each module uses only those of earlier rows:
 //!
-//! Each row imports only from rows above it.
+//! | layer | contents |
+//! | --- | --- |
+//! | `simulation` | a disk for tests |
+//! | `rpc` | gRPC between gateways: the server, client channels, the caller's identity |
+//! | `raft` | the replicated registry: log, state machine, network, elections, snapshots, writes |
+//! | `member` | founding, joining, restoring and recovering a federation; signing of gateway certificates |
+//! | `node` | one running replica, assembled from these parts |
+//! | `own_identity` | renews the gateway's certificates, also after a long absence |
+//! | `addresses`, `exports`, `publish`, `signing` | tasks: release addresses, write exports, build the view, require signatures |
 //!
 //! A join: [`member::join()`] (newcomer) → `member::admission` (federation) → [`raft::propose`] → `Registry::apply` →
 //! `member::custody` (certificates) → [`raft::membership`] (learner, then voter). A catalog change: [`exports`] →

@@ -2,6 +2,10 @@
 //! replica. Each path ends with the same [`EnrolledGateway`]: a node id, certified keys, and the roots.
 //!
 //! `admission` and `custody` are the federation's side of a join: the token is redeemed, and the root signs.
+//!
+//! `enroll` writes `node.json` last: until then, a restart continues the same join. A credential takes the same path as
+//! a token. The registry does not record who is offline, so the leader checks that before it accepts the redemption.
+//! `readmission` gives new certificates to a gateway that was offline for long, by its signed request.
 
 mod admission;
 pub mod backup;

@@ -2,6 +2,13 @@
 //!
 //! `supervisor` runs one Raft `instance` at a time. `takeover` and `follow` stop the instance, replace the registry and
 //! start a new instance. The gateway's [`Handle`] stays valid throughout.
+//!
+//! A takeover has three steps:
+//!
+//! 1. `takeover` asks all members, has the root sign, and starts a registry with a new lineage.
+//! 2. The other gateways refuse its Raft messages, and `follow` checks the signature against their own registry.
+//! 3. Each of them stops its replica and reports its state. `peering` commits the restrictions that must stay in force,
+//!    and responds with the snapshot from which that gateway starts.
 
 mod announce;
 mod context;

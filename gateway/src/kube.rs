@@ -3,6 +3,15 @@
 //! `external_address` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
 //! gateways, and `enroll` joins the federation or has `found` start it. `mcs` gives the federation's services addresses in the
 //! cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
+//!
+//! The gateways share one load balancer, and each forwards the connections that are meant for another. Every gateway
+//! injects sidecars (`webhook`, `inject`) and opens the ports of Gateways (`ingress`). Only the holder of a Lease
+//! (`leader`) runs `mcs`, `dns`, `gateways`, `routes`, `policies`, `scale` and `unreachable`, which write the cluster's
+//! objects.
+//!
+//! A pod without a sidecar connects to the ClusterIP of an imported service, which leads to a gateway port that
+//! identifies the service. In a pod with a sidecar, nftables rules redirect every connection, and the sidecar asks the
+//! gateway which service has that address. An init container installs these rules, or `node_agent` does.
 
 mod dns;
 mod enroll;

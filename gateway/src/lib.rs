@@ -1,6 +1,18 @@
 //! The east-west gateway and its admin API.
 //!
-//! [`app`] puts the modules together. The modules are layered: each uses only those below it in ARCHITECTURE.md.
+//! Each module uses only those of earlier rows:
+//!
+//! | layer | contents |
+//! | --- | --- |
+//! | `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `warnings` | downloads, signals, and shared tables |
+//! | `ingress`, `probe`, `vips` | listeners for clients without a sidecar; checks of local endpoints |
+//! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
+//! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health streams |
+//! | `kube` | the work of a gateway in a pod |
+//! | `state` | the status and problems that operators see |
+//! | `backups`, `dashboard`, `events`, `explain`, `own_telemetry`, `telemetry` | readers of that state |
+//! | `admin` | the admin API |
+//! | `app` | startup and shutdown |
 
 #![deny(clippy::disallowed_methods)]
 

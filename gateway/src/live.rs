@@ -1,5 +1,8 @@
 //! Live traffic: the last 15 minutes of calls that this cluster's data planes report to this gateway, and recent
 //! events.
+//!
+//! Sidecars report in the stream `Observe`, which also carries log settings, taps and dry runs to them. Gateways ask
+//! each other for these calls, for `top`, `graph` and the dashboard.
 
 mod comparisons;
 mod destinations;

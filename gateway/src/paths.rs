@@ -10,6 +10,16 @@
 //! `attachments` keeps this gateway attached (`attach`) to the `relay` of other gateways. `outbound` forwards sidecars'
 //! sessions, `advertise` finds this gateway's own addresses, and `roles` confirms the roles of clusters that can be
 //! dialed.
+//!
+//! Raft and the health streams are unaware of paths. A relayed connection is made in three steps:
+//!
+//! 1. The relay reads the caller's server name, and sends a ticket to an attached gateway of that cluster.
+//! 2. That gateway connects to the relay, with the ticket as the server name of a ClientHello. No handshake follows, so
+//!    the connection passes load balancers and proxies, and no TLS runs inside TLS.
+//! 3. The relay joins the two connections, and the attached gateway's listener accepts its end like any other.
+//!
+//! A gateway that has just joined cannot get the registry before it is attached. The response to its join therefore
+//! names gateways to dial.
 
 pub(crate) mod advertise;
 mod attach;

@@ -3,6 +3,13 @@
 //! None of this needs the registry's quorum. A gateway watches a few peers over one health stream each, and takes the
 //! state of the rest from summaries that its hubs forward (`table`). When a stream breaks or times out, the peer is
 //! marked down until its next update arrives (`watch`). The peer's last known services are kept meanwhile.
+//!
+//! `demand` derives the clusters in use from the reported calls. `report` builds this gateway's report once and signs
+//! its summary, and `serve` sends the differences.
+//!
+//! Hubs forward all summaries, not only those of services in use, so that DNS, ServiceImports and a first call need no
+//! request of their own. In return, a summary is renewed at once only if routing depends on it.
+//! docs/explanation/hubs.md has the rules.
 
 mod demand;
 mod link_test;

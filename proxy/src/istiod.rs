@@ -2,6 +2,9 @@
 //!
 //! It is requested as Istio's agent does, with the pod's token for the audience `istio-ca`
 //! (`security/pkg/server/ca/server.go`), and stays in memory.
+//!
+//! With it, the data plane accepts Istio's clients at the application's port, and calls instances that have Istio's
+//! sidecar.
 
 use std::io;
 use std::sync::Arc;

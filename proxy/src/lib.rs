@@ -1,12 +1,22 @@
 //! The data plane, which carries requests between workloads. The same code runs in a sidecar and in a gateway.
 //!
-//! Follow a request through the modules: [`listeners`] accept its connection, [`pipeline`] has the stages, and
-//! [`upstream`] chooses an endpoint and pools sessions and connections. [`http`] and [`net`] implement the protocols.
-//! [`data_plane`] is the state that all listeners share: the watched [`View`](isthmus_model::view::View), the identity
-//! and the pools.
+//! Each module uses only those of earlier rows:
 //!
-//! A sidecar gets its view and identity through [`agent`]; [`workload_api`] hands the identity to applications that do
-//! their TLS themselves. Beside Istio, [`istiod`] keeps a second certificate.
+//! | layer | contents |
+//! | --- | --- |
+//! | `on_wake`, `rate_limit` | polling only after a wake-up; counters of rate limits |
+//! | `comparisons`, `observe`, `plugins` | brownout detection; metrics, logs and spans of calls; plug-in processes |
+//! | `metrics` | the proxy's own metrics |
+//! | `net` | connections below HTTP |
+//! | `agent`, `http`, `istiod` | the stream from the gateway; HTTP/1 and HTTP/2; a second certificate beside Istio |
+//! | `upstream` | load balancing, and pools of sessions and connections |
+//! | `app_health`, `data_plane` | health checks for the kubelet; the view, identity and pools that listeners share |
+//! | `lifecycle` | ends or moves sessions when an instance or a gateway stops |
+//! | `pipeline` | the stages of a request |
+//! | `listeners`, `span_export`, `status` | ports for traffic; the client of a trace collector; ports for monitoring |
+//! | `config` | the sidecar's configuration |
+//! | `redirect`, `workload_api` | nftables rules; the identity for applications that do their own TLS |
+//! | `app` | the sidecar's startup and shutdown |
 
 #![deny(clippy::disallowed_methods)]
 

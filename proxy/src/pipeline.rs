@@ -9,7 +9,20 @@
 //!
 //! The caller's side (outbound) resolves a service, follows its routes and forwards to an upstream. The landing side
 //! (inbound) authorizes the caller and forwards to the application. [`listeners`](crate::listeners) accept the
-//! connections. The stages share the types of `context`, and are layered as ARCHITECTURE.md shows.
+//! connections.
+//!
+//! Each module uses only those of earlier rows:
+//!
+//! | layer | contents |
+//! | --- | --- |
+//! | `context` | the types that all stages share |
+//! | `authenticate`, `changes`, `cors`, `external`, `read`, `respond` | steps on one message; `respond` has all errors |
+//! | `affinity`, `authorize`, `observe`, `resolve` | the destination, and the caller's right to call it |
+//! | `classify`, `route` | the protocol, and the route's rule |
+//! | `filter`, `forward`, `limit`, `serve` | changing, limiting and sending a request |
+//! | `dry_run`, `ext_authz`, `ext_proc`, `extend`, `plaintext`, `tunnel` | trial calls, extensions, and TCP |
+//! | `rule` | the order in which the steps of a rule apply |
+//! | `egress`, `ingress` | requests to external hosts, and from external clients |
 
 mod affinity;
 mod authenticate;

@@ -3,6 +3,10 @@
 //!
 //! [`process`] supervises these processes, [`link`] talks to them, and `pipeline/extend.rs` passes them requests. A new
 //! version of a plug-in takes over when it is ready. Requests in flight finish with the version that they began with.
+//!
+//! The protocol is `plugin.proto` and not `ext_proc`: a gRPC stream for each request would cost more than most
+//! plug-ins' own work. One process serves all requests of its plug-in, and a body stays in the data plane until the
+//! plug-in reads it. The process has no files and no network, so the data plane makes its calls.
 
 pub(crate) mod link;
 mod memory;

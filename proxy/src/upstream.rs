@@ -1,4 +1,12 @@
 //! Upstreams: load balancing, sessions to other data planes, and connections to applications.
+//!
+//! Each sidecar of another cluster is an endpoint, and its instances without a sidecar are one endpoint together.
+//! `session` pools the connections to them, and `dial` opens these. A session to one more sidecar is opened in the
+//! background, while requests use the open ones. Long streams between clusters get sessions of their own. `application`
+//! and `over_tls` call local instances that have no sidecar.
+//!
+//! Health is kept for each pair of cluster and address, because a relay's address also leads to the relay's own
+//! services.
 
 pub mod application;
 pub mod balance;

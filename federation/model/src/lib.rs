@@ -2,7 +2,7 @@
 //!
 //! Each module depends only on the modules in earlier rows:
 //!
-//! | module | contents |
+//! | layer | contents |
 //! | --- | --- |
 //! | [`value`] | bytes, digests, points in time, persistent maps |
 //! | [`name`] | names of clusters and services, identities, localities |

@@ -1,5 +1,18 @@
 //! The rules of the mesh: routes, access policies, traffic policies, plug-ins and telemetry. A gateway builds them from
 //! its cluster's objects, and data planes apply them. They stay in their cluster, so the registry knows none of them.
+//!
+//! They are not a crate of their own: the view contains them, so nearly every crate would still wait for both to
+//! compile.
+//!
+//! Each module uses only those of earlier rows:
+//!
+//! | layer | contents |
+//! | --- | --- |
+//! | `path`, `selector`, `server_tls`, `tenancy`, `text` | values that rules are made of; the trusted namespaces |
+//! | `pattern`, `traffic` | string matchers; traffic policies |
+//! | `http`, `subsets` | routes and their destinations |
+//! | `authentication`, `external`, `ingress` | JWTs, external hosts, and listeners for external clients |
+//! | `authorization`, `plugin`, `telemetry` | access policies, plug-ins, and settings of logs and traces |
 
 pub mod authentication;
 pub mod authorization;

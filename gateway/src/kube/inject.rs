@@ -2,6 +2,8 @@
 //!
 //! The pod stays JSON throughout, because typed structs would drop unknown fields. The sidecar is a native one (an init
 //! container that keeps running), so that the pod's other init containers are in the mesh and Jobs can complete.
+//!
+//! The sidecar's arguments contain the hash of the root. A ConfigMap in each namespace would need write access there.
 
 pub(super) mod redirect;
 pub(super) mod resources;

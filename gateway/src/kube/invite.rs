@@ -1,4 +1,6 @@
 //! Gives join tokens to the cluster's other gateways when they request one ([`super::enroll`]).
+//!
+//! Tokens are passed in Secrets, not in responses, so that a gateway needs no second way to authenticate.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -2,6 +2,8 @@
 //!
 //! Forwarding uses the control port, which sidecars already reach. It serves only this machine and the addresses from
 //! which sidecars have authenticated at a gateway of the cluster.
+//!
+//! No load balancer leads to that port.
 
 use std::io;
 use std::net::SocketAddr;

@@ -39,69 +39,14 @@ const ALLOWED: [(&str, &str); 19] = [
     ("isthmus-tests", ""),
     ("isthmus-test-features", "model"),
 ];
-/// The module layers of the large crates, the model's rules and the pipeline, by directory, from the bottom up. A
-/// module uses only modules of lower layers. ARCHITECTURE.md shows the same rows.
-const FLOORS: [(&str, &[&str]); 6] = [
-    ("federation/model/src", &["value", "name", "service", "registry rules", "catalog health", "view", "decision"]),
-    (
-        "federation/model/src/rules",
-        &[
-            "path selector server_tls tenancy text",
-            "pattern traffic",
-            "http subsets",
-            "authentication external ingress",
-            "authorization plugin telemetry",
-        ],
-    ),
-    (
-        "federation/src",
-        &["simulation", "rpc", "raft", "member", "node", "own_identity", "addresses exports publish signing"],
-    ),
-    (
-        "proxy/src",
-        &[
-            "on_wake rate_limit",
-            "comparisons observe plugins",
-            "metrics",
-            "net",
-            "agent http istiod",
-            "upstream",
-            "app_health data_plane",
-            "lifecycle",
-            "pipeline",
-            "listeners span_export status",
-            "config",
-            "redirect workload_api",
-            "app",
-        ],
-    ),
-    (
-        "proxy/src/pipeline",
-        &[
-            "context",
-            "authenticate changes cors external read respond",
-            "affinity authorize observe resolve",
-            "classify route",
-            "filter forward limit serve",
-            "dry_run ext_authz ext_proc extend plaintext tunnel",
-            "rule",
-            "egress ingress",
-        ],
-    ),
-    (
-        "gateway/src",
-        &[
-            "fetch http_server process quotas sidecars warnings",
-            "ingress probe vips",
-            "live paths plugins rotation token_keys",
-            "control east_west peers",
-            "kube",
-            "state",
-            "backups dashboard events explain own_telemetry telemetry",
-            "admin",
-            "app",
-        ],
-    ),
+/// The modules whose comment has a table of layers. A submodule uses only those of earlier rows.
+const LAYERED: [&str; 6] = [
+    "federation/model/src/lib.rs",
+    "federation/model/src/rules.rs",
+    "federation/src/lib.rs",
+    "proxy/src/lib.rs",
+    "proxy/src/pipeline.rs",
+    "gateway/src/lib.rs",
 ];
 /// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
@@ -317,12 +262,15 @@ fn modules_after<'a>(prefix: &'a str, code: &'a str) -> impl Iterator<Item = &'a
 }
 
 #[test]
-fn modules_use_only_lower_floors() {
+fn modules_use_only_lower_layers() {
     let mut offenders = Vec::new();
-    for (directory, floors) in FLOORS {
+    for parent in LAYERED {
+        let (directory, source) = (parent.trim_end_matches(".rs").trim_end_matches("/lib"), read(&root().join(parent)));
+        let rows = source.lines().skip_while(|line| !line.starts_with("//! | layer |"));
+        let layers: Vec<&str> = rows.map_while(|row| row.strip_prefix("//! |")?.split('|').next()).collect();
         let (_, parents) = directory.split_once("/src").expect("a directory of sources");
         let from_crate = format!("crate{}::", parents.replace('/', "::"));
-        let floor_of = |module: &str| floors.iter().position(|floor| floor.split(' ').any(|one| one == module));
+        let layer_of = |module: &str| layers.iter().position(|layer| layer.contains(&format!("`{module}`")));
         for path in sources().filter(|path| !is_test(path) && !path.ends_with("fixture.rs")) {
             let short = short(&path);
             let Some(within) = short.strip_prefix(&format!("{directory}/")) else { continue };
@@ -330,8 +278,8 @@ fn modules_use_only_lower_floors() {
             if own == "lib" || own == "bin" {
                 continue;
             }
-            let Some(floor) = floor_of(own) else {
-                offenders.push(format!("{short} is on no floor"));
+            let Some(layer) = layer_of(own) else {
+                offenders.push(format!("{short} is not in the table of {parent}"));
                 continue;
             };
             let text = without_tests(&path);
@@ -339,21 +287,12 @@ fn modules_use_only_lower_floors() {
             let (code, to_root) = (code.join("\n"), "super::".repeat(within.split('/').count()));
             let used = modules_after(&from_crate, &code).chain(modules_after(&to_root, &code));
             // All layers may use the items of their parent module, unless that is the crate root.
-            let used = used.filter(|used| parents.is_empty() || floor_of(used).is_some());
-            let above = used.filter(|used| *used != own && floor_of(used).is_none_or(|other| other >= floor));
+            let used = used.filter(|used| parents.is_empty() || layer_of(used).is_some());
+            let above = used.filter(|used| *used != own && layer_of(used).is_none_or(|other| other >= layer));
             offenders.extend(above.map(|used| format!("{short} -> {used}")));
         }
     }
-    assert_none(&offenders, "move the item that both need to a lower floor, and name it by its module");
-}
-
-#[test]
-fn the_architecture_shows_the_floors() {
-    let page = read(&root().join("ARCHITECTURE.md"));
-    let cells: BTreeSet<String> =
-        page.split(['│', '\n']).map(|cell| cell.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-    let missing = FLOORS.iter().flat_map(|(_, floors)| *floors).filter(|floor| !cells.contains(**floor));
-    assert_none(&missing.map(ToString::to_string).collect::<Vec<_>>(), "draw these floors in ARCHITECTURE.md");
+    assert_none(&offenders, "move the item that both need to a lower layer, and name it by its module");
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //! The real address of another cluster's instance may be unroutable here, or belong to an unrelated pod. The instance
 //! therefore gets an [alias](crate::name::alias) with a virtual address, and data planes and DNS use only the virtual
 //! address.
+//!
+//! On machines the registry assigns that address, so exports list the names of their instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

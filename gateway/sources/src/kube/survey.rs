@@ -1,4 +1,6 @@
 //! One look at a cluster in which no gateway may run yet: the problems that a gateway would report.
+//!
+//! `isthmus migrate plan` runs a gateway's own watches and parsers once, so that both report the same.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //!
 //! Signals are frames of an extension type, which earlier versions ignore (RFC 9113 §5.5). HTTP requests cannot be
 //! used: a session accepts no requests after a GOAWAY, but its streams may last for days beyond that.
+//!
+//! The secret is random, and is sent in the session: an offer has to be sent anyway, and one session can move many
+//! times.
 
 use std::task::{Context, Poll};
 use std::time::Duration;

@@ -1,5 +1,9 @@
 //! Runs the attempts of one request or connection. `engine` decides whether and when another one follows, and `choice`
 //! where it goes.
+//!
+//! A request that no upstream received is sent to another; after two failures in a group, it fails over to the next
+//! nearest clusters. A request that was sent is repeated once if that is harmless, or as its route says, within the
+//! retry budget. An overdue attempt continues while other sessions are opened, and a safe request is hedged.
 
 mod choice;
 mod engine;
