@@ -9,10 +9,40 @@ use isthmus_api::CONTEXT_OF;
 /// The flag by which the user has chosen a gateway.
 pub(crate) static TARGET: OnceLock<CliTarget> = OnceLock::new();
 
-/// The comma-separated prefixes of the commands that contact a gateway or a cluster.
-const REMOTE_COMMANDS: &str = "install,upgrade,uninstall,check,migrate,status,top,graph,tap,explain,diagnose,event list,cluster ,service list,\
-    service show,sidecar ,problem list,token ,credential ,export-rule ,audit,backup create ,registry show,registry takeover,\
-    registry follow,ca show,ca rotate,ca set-keepers,csr list,csr import";
+/// The prefixes of the commands that contact a gateway or a cluster.
+const REMOTE_COMMANDS: &[&str] = &[
+    "install",
+    "upgrade",
+    "uninstall",
+    "check",
+    "migrate",
+    "status",
+    "top",
+    "graph",
+    "tap",
+    "explain",
+    "diagnose",
+    "event list",
+    "cluster ",
+    "service list",
+    "service show",
+    "sidecar ",
+    "problem list",
+    "token ",
+    "credential ",
+    "export-rule ",
+    "audit",
+    "backup create ",
+    "registry show",
+    "registry takeover",
+    "registry follow",
+    "ca show",
+    "ca rotate",
+    "ca set-keepers",
+    "csr list",
+    "csr import",
+];
+const KUBECTL_COMMANDS: &[&str] = &["-n ", "get ", "create ", "apply ", "describe ", "label "];
 /// Phrases after a command in backticks which mean that the command must run in another cluster.
 const OTHER_CLUSTER_PHRASES: [&str; 4] = ["` there", "` in ", "` at a", "` at the "];
 
@@ -51,8 +81,8 @@ impl CliTarget {
 fn needs_target(program: &str, rest: &str) -> bool {
     let (command, after) = rest.split_at(rest.find(['`', '\n', '|', '&']).unwrap_or(rest.len()));
     let command = command.split(". ").next().unwrap_or(command);
-    let beginnings = if program == "isthmus" { REMOTE_COMMANDS } else { "-n ,get ,create ,apply ,describe ,label " };
-    beginnings.split(',').any(|beginning| command.starts_with(beginning))
+    let beginnings = if program == "isthmus" { REMOTE_COMMANDS } else { KUBECTL_COMMANDS };
+    beginnings.iter().any(|beginning| command.starts_with(beginning))
         && !["--context", "--admin", "--help"].iter().any(|flag| command.contains(flag))
         && !OTHER_CLUSTER_PHRASES.iter().any(|words| after.starts_with(words))
 }

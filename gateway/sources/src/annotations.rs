@@ -79,12 +79,12 @@ const KEYS: &[AnnotationKey] = &[
     ("health-path", Annotation, &["Gateway", "ListenerSet"], Parsed),
 ];
 
-/// The keys that Isthmus itself writes, as (object kinds, key names). Both lists are space-separated.
-const MANAGED_KEYS: [(&str, &str); 4] = [
-    ("Pod", "sidecar redirected-by config"),
-    ("Service", "import-name import-namespace alias-of alias-cluster alias-host serves hosts"),
-    ("ServiceImport", "brownout-failover"),
-    ("ConfigMap Secret Lease", "unproven join-request unreachable"),
+/// The keys that Isthmus itself writes, as (object kinds, key names).
+const MANAGED_KEYS: [(&[&str], &[&str]); 4] = [
+    (&["Pod"], &["sidecar", "redirected-by", "config"]),
+    (&["Service"], &["import-name", "import-namespace", "alias-of", "alias-cluster", "alias-host", "serves", "hosts"]),
+    (&["ServiceImport"], &["brownout-failover"]),
+    (&["ConfigMap", "Secret", "Lease"], &["unproven", "join-request", "unreachable"]),
 ];
 
 impl MetadataKind {
@@ -167,9 +167,7 @@ fn check(kind: &str, field: MetadataKind, key: &str, value: &str) -> Option<Stri
             && damerau_levenshtein(prefix, PREFIX) <= PREFIX_TYPOS_MAX
     };
     let is_ours = prefix == PREFIX || (KEYS.iter().any(|(known, ..)| *known == name) && is_near());
-    let is_written = |(kinds, names): &(&str, &str)| {
-        kinds.split(' ').any(|one| one == kind) && names.split(' ').any(|one| one == name)
-    };
+    let is_written = |(kinds, names): &(&[&str], &[&str])| kinds.contains(&kind) && names.contains(&name);
     // Kubernetes copies the labels of a Service to its endpoints.
     let is_copy = field == Label && name == "export" && kind.starts_with("Endpoint");
     if !is_ours || is_copy || MANAGED_KEYS.iter().any(is_written) {

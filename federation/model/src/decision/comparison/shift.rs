@@ -21,7 +21,8 @@ const TRIAL_SHARE_MIN: f64 = 0.04;
 /// A trial that is still inconclusive after this many calls ends.
 const TRIAL_CALLS_MAX: f64 = 200.0;
 /// The minimum and maximum duration of an inconclusive trial. The minimum lets slow calls finish.
-const TRIAL_SECS: (f64, f64) = (6.0, 300.0);
+const TRIAL_SECS_MIN: f64 = 6.0;
+const TRIAL_SECS_MAX: f64 = 300.0;
 /// The minimum number of bad calls for a decision, because the z-test assumes a large sample.
 const BAD_CALLS_MIN: f64 = 4.0;
 /// A group is better if its mean cost is below this fraction of the suspect's.
@@ -39,7 +40,8 @@ const EVIDENCE_WEIGHT: f64 = 2.5;
 const EVIDENCE_RATE_MAX: f64 = 5.0;
 /// The minimum share that the suspect keeps so that its recovery is detected: if it fails all calls, and if it fails
 /// none.
-const SUSPECT_SHARE_MIN: (f64, f64) = (0.006, 0.02);
+const KEPT_SHARE_IF_FAILING: f64 = 0.006;
+const KEPT_SHARE_IF_SLOW: f64 = 0.02;
 /// The failback rates, as the share that returns to the suspect per second: the maximum, the rate just after bad
 /// results, and the rate without any results.
 const FAILBACK_RATE_MAX: f64 = 0.1;
@@ -217,12 +219,12 @@ impl Shift {
             self.rest(true, now);
         } else if certainty >= Z_SCORE_PROVEN && near.bad_calls() >= BAD_CALLS_MIN {
             (self.phase, self.results.stepped_at, self.results.bad_at) = (ShiftPhase::Moving, now, now);
-            self.share = if fails_all { 1.0 - SUSPECT_SHARE_MIN.0 } else { self.share.max(first_share) };
-        } else if is_no_better || now > self.since + if is_exhausted { TRIAL_SECS.0 } else { TRIAL_SECS.1 } {
+            self.share = if fails_all { 1.0 - KEPT_SHARE_IF_FAILING } else { self.share.max(first_share) };
+        } else if is_no_better || now > self.since + if is_exhausted { TRIAL_SECS_MIN } else { TRIAL_SECS_MAX } {
             self.rest(is_no_better || !is_well, now);
         } else {
             self.share = match () {
-                () if fails_all && far.calls > 0.0 => 1.0 - SUSPECT_SHARE_MIN.0,
+                () if fails_all && far.calls > 0.0 => 1.0 - KEPT_SHARE_IF_FAILING,
                 () if fails_all => 4.0 * TRIAL_SHARE,
                 () if is_unrivalled && !is_exhausted => 3.0 * first_share,
                 () if is_exhausted => TRIAL_SHARE_MIN,
@@ -284,8 +286,8 @@ impl Shift {
             results.bad_at = now;
         }
         // A recovery takes more calls to show if the far group has bad calls too.
-        let kept_min = SUSPECT_SHARE_MIN.1
-            + (SUSPECT_SHARE_MIN.0 - SUSPECT_SHARE_MIN.1) * near.per_call(near.failed)
+        let kept_min = KEPT_SHARE_IF_SLOW
+            + (KEPT_SHARE_IF_FAILING - KEPT_SHARE_IF_SLOW) * near.per_call(near.failed)
             + far.variance() / 4.0;
         let doublings = STEP_SECS * ((now - self.cut_at) / GROWTH_RECOVERY_SECS).min(1.0);
         let most = (self.share * doublings.exp2()).min(1.0 - kept_min);
