@@ -49,7 +49,7 @@ pub(crate) enum GetError {
     Body(usize),
     #[error("the answer has the status {0}, and redirects are not followed")]
     Status(StatusCode),
-    #[error("the answer is no text")]
+    #[error("the answer is not text")]
     Content,
 }
 

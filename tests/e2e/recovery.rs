@@ -1,4 +1,4 @@
-//! The drill of docs/how-to/restore.md for a lost quorum without a backup: a surviving voter continues alone.
+//! The drill of docs/reference/recovery.md for a lost quorum without a backup: a surviving voter continues alone.
 
 use std::fs;
 

@@ -74,7 +74,7 @@ pub(crate) async fn founded_from_files(vault: &Vault) -> Cluster {
     let mut early = east.spawn("early", ["gateway", "--config", "gateway.yaml"]);
     assert_eq!(early.wait().await.code(), Some(1));
     assert!(early.stderr().contains("isthmus init --signed"), "{}", early.stderr());
-    refused(east.directory(), &["init", "--config", "gateway.yaml"], "waits for its root").await;
+    refused(east.directory(), &["init", "--config", "gateway.yaml"], "needs the signature of the offline root").await;
 
     // The operator has to confirm.
     fs::copy(east.path("requests.json"), vault.path().join("requests.json")).expect("carried in");

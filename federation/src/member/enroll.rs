@@ -106,7 +106,7 @@ pub enum EnrollError {
     },
     /// The token is for another cluster. Nothing was sent.
     #[error(
-        "the token is for cluster {token}, the configuration says {configured}: check `cluster`, and that it is no workload token: joining takes one of `token create --cluster {configured}`"
+        "the token is for cluster {token}, the configuration says {configured}: check `cluster`, and that it is not a workload token: joining takes one of `token create --cluster {configured}`"
     )]
     WrongCluster {
         /// The cluster in the token.
@@ -153,7 +153,7 @@ pub enum EnrollError {
     NotAFounding,
     /// The offline root has not signed yet.
     #[error(
-        "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`, or remove {path} to found otherwise"
+        "founding needs the signature of the offline root: continue with `isthmus init --signed FILE`, or remove {path} to found otherwise"
     )]
     WaitsForRoot {
         /// The file that records the pending request.

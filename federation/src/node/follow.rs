@@ -158,7 +158,7 @@ async fn follow_or_report_conflict(supervisor: &Supervisor) {
         let place = if source == *own { format!("at gateway {}", context.own_name()) } else { format!("in {own}") };
         instance.lineage().record_conflict(format!(
             "{} does not follow the takeover by {taker}: {why}. Choose one registry: `isthmus registry follow {source}` \
-             {place} gives up the one there (docs/how-to/lost-cluster.md)",
+             {place} gives up the one there (docs/reference/recovery.md)",
             context.own_name()
         ));
     }

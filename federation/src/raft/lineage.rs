@@ -249,7 +249,7 @@ pub fn second_founding_message(gateway: &str) -> String {
     format!(
         "the cluster of {gateway} has founded the federation again, under the same root, so the other clusters do not call it. \
          Remove `found` there, empty its data directories, and let it join. If the others have no quorum, run \
-         `isthmus registry takeover` in one of them first (docs/how-to/lost-cluster.md)"
+         `isthmus registry takeover` in one of them first (docs/reference/recovery.md)"
     )
 }
 

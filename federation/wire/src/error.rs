@@ -109,7 +109,7 @@ pub enum WireError {
         value: String,
     },
     /// A service has a backend in a cluster that the view does not have.
-    #[error("service {service} has a backend in cluster {cluster}, which is no member: check the peer's version")]
+    #[error("service {service} has a backend in cluster {cluster}, which is not a member: check the peer's version")]
     UnknownCluster {
         /// The service.
         service: ServiceName,

@@ -8,7 +8,7 @@ use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-/// A cluster that is no member any more.
+/// A cluster that is not a member any more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departed {
     /// Its name.

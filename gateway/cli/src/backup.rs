@@ -26,7 +26,7 @@ Examples:
 
 const CREATE_KEY_EXAMPLES: &str = "\
 Keep the file away from the gateways: with it and a backup, anyone can get the root's key.
-Only the recipient goes to standard output; it is no secret.
+Only the recipient goes to standard output; it is not secret.
 
 Examples:
   isthmus backup create-key --out backup.key";

@@ -28,9 +28,6 @@ Examples:
   isthmus cluster test-failover us-west
   # Moves calls to other clusters in steps, and watches the errors
   isthmus cluster evacuate us-west
-  # Moves requests of other clusters away, then withdraws the exports
-  isthmus cluster drain us-west
-  isthmus cluster drain us-west --undo
   # Ends the membership of a cluster in order; it can join again with a new token
   isthmus cluster leave us-west
   # Cuts a cluster off at once: its keys are trusted nowhere any more
@@ -123,7 +120,7 @@ pub(super) enum Command {
     /// Move a cluster's calls to other clusters in steps, and take them back if errors rise
     #[command(after_help = evacuate::EXAMPLES)]
     Evacuate(evacuate::Args),
-    /// Move traffic away from a cluster, and withdraw its exports
+    /// Withdraw a cluster's exports; for maintenance, prefer `evacuate`
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
         /// The cluster
@@ -132,12 +129,12 @@ pub(super) enum Command {
         #[arg(long)]
         undo: bool,
     },
-    /// Drain a cluster, then end its membership
+    /// Move a cluster's traffic away, then end its membership
     #[command(after_help = LEAVE_EXAMPLES)]
     Leave {
         /// The cluster
         cluster: ClusterName,
-        /// Do not drain it first
+        /// Do not wait for its traffic to move away
         #[arg(long)]
         now: bool,
     },

@@ -22,7 +22,7 @@ use crate::csr::failed;
 
 pub(super) const EXAMPLES: &str = "\
 A credential admits its cluster again whenever that is rebuilt. It works once an administrator's
-configuration lists the printed entry, which is no secret, in `declare.credentials`.
+configuration lists the printed entry, which is not secret, in `declare.credentials`.
 `isthmus token list` shows it then, and `isthmus token delete` revokes it.
 
 Examples:
@@ -71,9 +71,10 @@ pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result
     file.and_then(|mut file| writeln!(file, "{token}")).map_err(|error| failed(&out, error))?;
     let silence = silence.unwrap_or(SILENCE_DEFAULT);
     notify(format_args!(
-        "{} admits {cluster} as a {role}{}, once it has been offline for {}. It stops working when root {root:.16} is replaced.\n\
+        "{} admits {cluster} as {}{}, once it has been offline for {}. It stops working when root {root:.16} is replaced.\n\
          Add this entry to `declare.credentials` of the administrators:",
         out.display(),
+        crate::cluster::describe_role(role),
         if administrator { " and administrator" } else { "" },
         duration::format(silence),
     ));

@@ -52,7 +52,7 @@ impl FromStr for ServiceArgument {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, port) = match text.split_once(':') {
-            Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is no port"))?)),
+            Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is not a port"))?)),
             None => (text, None),
         };
         Ok(Self(name.to_owned(), port))

@@ -40,7 +40,7 @@ pub(super) async fn explain_call(
     {
         return Err(AdminError::new(
             StatusCode::NOT_FOUND,
-            format!("{cluster} is no member: see `isthmus cluster list`"),
+            format!("{cluster} is not a member: see `isthmus cluster list`"),
         ));
     }
     if asked.send && explain::called_port(&now, &asked).is_some_and(|(_, protocol)| protocol == AppProtocol::Tcp) {

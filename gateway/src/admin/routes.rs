@@ -240,7 +240,7 @@ async fn evacuation_plan(
 ) -> Result<Json<api::EvacuationPlan>, AdminError> {
     let Path(cluster) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     let unknown =
-        || AdminError::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`"));
+        || AdminError::new(StatusCode::NOT_FOUND, format!("{cluster} is not a member: see `isthmus cluster list`"));
     now.evacuation_plan(&cluster).map(Json).ok_or_else(unknown)
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn enroll(
             member::found(&name, &data).context("cannot found the federation")
         }
         (None, None) if data.founding_request().exists() => anyhow::bail!(
-            "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
+            "founding needs the signature of the offline root: continue with `isthmus init --signed FILE`"
         ),
         (None, None) => anyhow::bail!(
             "{directory} is empty: join with --join @TOKEN_FILE (from `isthmus token create --cluster {}` at a member), \

@@ -63,7 +63,7 @@ impl Reviewer {
         let username = user.username.unwrap_or_default();
         let account = username.strip_prefix(ACCOUNT_PREFIX).and_then(|name| name.replacen(':', "/", 1).parse().ok());
         let account: WorkloadName =
-            account.ok_or_else(|| Status::permission_denied(format!("{username:?} is no service account")))?;
+            account.ok_or_else(|| Status::permission_denied(format!("{username:?} is not a service account")))?;
         let pod = user.extra.as_ref().and_then(|extra| extra.get(POD_NAME)?.first());
         let pod = pod.ok_or_else(|| Status::permission_denied("the service account's token is not bound to a pod"))?;
         self.check_address(account.namespace.as_str(), pod, address).await?;

@@ -120,7 +120,7 @@ fn by_token(
     let listed = gateways.map(|gateways| gateways.into_iter().map(|gateway| gateway.value).collect());
     let gateways = listed.unwrap_or_else(|| token.addresses().collect());
     let Some(cluster) = &token.cluster else {
-        let problem = "the token names no cluster: it is no workload token of `isthmus token create --workload …`";
+        let problem = "the token names no cluster: it is not a workload token of `isthmus token create --workload …`";
         top.report(top.line(), problem.to_owned());
         return None;
     };

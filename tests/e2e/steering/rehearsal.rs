@@ -47,7 +47,7 @@ async fn failover_dry_run_reports_the_calls_that_would_fail() {
     );
     tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
     east.assert_cli_fails(["cluster", "test-failover", "--strict"], "not complete").await;
-    east.assert_cli_fails(["cluster", "test-failover", "us-esat"], "is no member").await;
+    east.assert_cli_fails(["cluster", "test-failover", "us-esat"], "is not a member").await;
     let url = format!("http://{}:{HTTP}/orders/1?secret", host("reviews"));
     let order = async || http::get_via_proxy(client.outbound(), &url).await.expect("an answer").status;
     wait_until("a first call", async || order().await == 200).await;

@@ -93,6 +93,16 @@ fn doc_links_in_sources_and_earlier_releases_resolve() {
 }
 
 #[test]
+fn programs_name_no_page_that_only_forwards() {
+    let forwarding = RELEASED_DOC_LINKS.map(|address| address.split('#').next().unwrap_or(address));
+    let offenders = files().into_iter().filter(|path| !is_test(path)).filter_map(|path| {
+        let text = read(&path);
+        forwarding.iter().find(|page| text.contains(*page)).map(|page| format!("{}: {page}", short(&path)))
+    });
+    assert_none(&offenders.collect::<Vec<_>>(), "name the page that has the content");
+}
+
+#[test]
 fn the_index_has_every_page() {
     let index = read(&root().join("docs/README.md"));
     let pages = pages().filter_map(|page| Some(short(&page).strip_prefix("docs/")?.to_owned()));

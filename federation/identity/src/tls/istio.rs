@@ -94,7 +94,7 @@ impl IstioCredentials {
     /// Returns the client of a connection that [`server_config`](Self::server_config) accepted.
     ///
     /// # Errors
-    /// When it is no workload of Istio's trust domain.
+    /// When it is not a workload of Istio's trust domain.
     pub fn client(&self, tls: &CommonState) -> Result<WorkloadName, VerifyError> {
         workload(tls.peer_certificates().and_then(<[_]>::first).ok_or(VerifyError::NoCertificate)?, &self.domain)
     }

@@ -89,7 +89,7 @@ pub enum Refusal {
     #[error("a token with this id exists already with other content")]
     TokenConflict,
     /// Not an address at which other machines reach a gateway.
-    #[error("{address} is no address at which other clusters reach a gateway: check `address` and `advertise`")]
+    #[error("{address} is not an address at which other clusters reach a gateway: check `address` and `advertise`")]
     BadAddress {
         /// The address.
         address: SocketAddr,

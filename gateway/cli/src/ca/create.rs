@@ -13,7 +13,7 @@ use crate::{CliError, Output, print};
 
 pub(super) const EXAMPLES: &str = "\
 Makes DIR/root.key (mode 0600) and DIR/root.crt. The key never leaves DIR: keep the directory,
-and a copy of it, away from every network. root.crt is no secret; `isthmus init --root offline`
+and a copy of it, away from every network. root.crt is not secret; `isthmus init --root offline`
 and `isthmus ca rotate --root offline` need it. An existing root is not replaced.
 
 Examples:

@@ -15,7 +15,7 @@ pub(super) const EXAMPLES: &str = "\
 For when most of the gateways that vote are lost for good. This one goes on alone with the registry that
 it has: what was agreed and did not reach it is lost. It has to be a keeper, unless the root is offline, and
 must not run. Every other gateway that is left comes back with `isthmus registry discard`. With --force left
-out, it tells what it would do. docs/how-to/restore.md has the drill.
+out, it tells what it would do. docs/reference/recovery.md has all steps.
 For a gateway that runs, use `isthmus registry takeover`.
 
 Examples:
@@ -101,7 +101,7 @@ fn recovered(args: &Args, name: &GatewayName, restored: &Restored, output: Outpu
     if !others.is_empty() {
         notify(format_args!(
             "isthmus: then on each of {} that is left: stop the gateway, run isthmus registry discard --config FILE, \
-             start it; and take out those that are lost with `isthmus cluster fence`",
+             start it; remove lost clusters with `isthmus cluster leave NAME --now`, or fence stolen ones",
             others.join(", ")
         ));
     }

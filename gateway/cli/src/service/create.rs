@@ -68,7 +68,7 @@ impl FromStr for PortArgument {
         let (name, number) = text.split_once('=').map_or((None, text), |(name, number)| (Some(name), number));
         let name = name.map(|name| name.parse().map_err(|error| format!("{error}"))).transpose()?;
         let number = number.parse().ok().filter(|number| *number > 0);
-        Ok(Self(name, number.ok_or_else(|| format!("{text:?} is no port: write 9080 or http=9080"))?))
+        Ok(Self(name, number.ok_or_else(|| format!("{text:?} is not a port: write 9080 or http=9080"))?))
     }
 }
 

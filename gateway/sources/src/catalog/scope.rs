@@ -1,6 +1,6 @@
 //! The workloads that an object applies to, for all kinds that have a `selector` or `targetRefs`.
 //!
-//! A selector means pods. An instance that is no pod, as all are in a directory of manifests, has the labels of its
+//! A selector means pods. An instance that is not a pod, as all are in a directory of manifests, has the labels of its
 //! EndpointSlice and those that its Service selects by.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -107,7 +107,9 @@ impl ClusterSurvey {
             Ok(ManifestClass::Known(key)) => key,
             Ok(ManifestClass::List(_) | ManifestClass::Unused) => return Some(Vec::new()),
             Ok(ManifestClass::Foreign(kind)) => {
-                return Some(vec![Remark::error(format!("{kind} is not read: docs/migrate.md says what replaces it"))]);
+                return Some(vec![Remark::error(format!(
+                    "{kind} is not read: docs/how-to/move-from-istio.md says what replaces it"
+                ))]);
             }
             Ok(ManifestClass::Unknown(error) | ManifestClass::Broken(_, error)) | Err(error) => {
                 return Some(vec![Remark::error(error.reason)]);

@@ -49,7 +49,7 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     };
     let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     if let Some(path) = written.path.as_ref().filter(|path| !is_path(path)) {
-        return Err(wrong(format!("{path:?} is no path: it starts with / and has no spaces")));
+        return Err(wrong(format!("{path:?} is not a path: it starts with / and has no spaces")));
     }
     if let Some(port) = written.port.filter(|port| !ports.iter().any(|known| known.port == *port)) {
         return Err(wrong(format!("the service has no port {port}")));
@@ -100,7 +100,7 @@ mod tests {
         for (wrong, why) in [
             ("healthz", "write a path"),
             ("{pfad: /h}", "write a path"),
-            ("{path: 'a b'}", "is no path"),
+            ("{path: 'a b'}", "is not a path"),
             ("{port: 1}", "no port 1"),
             ("{every: 1}", "is not a duration"),
             ("{every: 100ms}", "every: between"),

@@ -82,7 +82,7 @@ impl StringMatch {
         let (about, regex) = match self {
             Self { exact: Some(exact), .. } => return Ok(TextMatch::Exact(exact)),
             Self { prefix: Some(prefix), .. } => (prefix.clone(), format!("{}{ANYTHING}", escape(&prefix))),
-            // Istio reads `*` as any value, although it is no regular expression.
+            // Istio reads `*` as any value, although it is not a regular expression.
             Self { regex: Some(regex), .. } if regex != "*" => (regex.clone(), regex),
             _ => (field.to_owned(), ANYTHING.to_owned()),
         };
@@ -127,7 +127,10 @@ impl Percent {
     pub(super) fn share(&self, field: &str) -> Result<u32, FieldError> {
         let share = (self.value / 100.0 * f64::from(WEIGHT_MAX)).round();
         if !(0.0..=f64::from(WEIGHT_MAX)).contains(&share) {
-            return Err(FieldError::about(field, format!("{field}: {} is no share: use 0 to 100 percent", self.value)));
+            return Err(FieldError::about(
+                field,
+                format!("{field}: {} is not a valid share: use 0 to 100 percent", self.value),
+            ));
         }
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The value is between 0 and a million.
         Ok(share as u32)

@@ -194,7 +194,7 @@ fn listener(server: &ServerSpec, host: &str, own: &Label) -> IngressListener {
     let served = match server.port.number {
         _ if parsed.is_err() => Err(format!("{host:?} is not the name of a host")),
         _ if only.is_err() => Err(format!("{namespace:?} is not the name of a namespace")),
-        0 => Err("port.number: 0 is no port".to_owned()),
+        0 => Err("port.number: 0 is not a port".to_owned()),
         _ => tls.served(&server.port.protocol),
     };
     let mode = served.as_ref().ok().and_then(|(_, mode)| *mode);

@@ -88,7 +88,7 @@ impl PolicySelector {
             let is_misspelt = !is_known && meant(&kind).is_some();
             if is_misspelt || other.is_some_and(|other| !other.is_empty() && other != namespace.as_str()) {
                 let reason = format!(
-                    "targetRefs: {kind} {name} of the group {group:?} is no target: name a Service, or a Gateway of \
+                    "targetRefs: {kind} {name} of the group {group:?} is not a valid target: name a Service, or a Gateway of \
                      {GATEWAY_API}, in the same namespace"
                 );
                 return Err(FieldError::about(name, reason));

@@ -49,7 +49,8 @@ pub(crate) fn convert(
         } else if let Ok(external) = host.to_ascii_lowercase().parse() {
             external_hosts.push(external);
         } else if outside.is_empty() {
-            let reason = format!("hosts: {host:?} is no name of a Service or a host: requests to it go on as they are");
+            let reason =
+                format!("hosts: {host:?} is not a name of a Service or a host: requests to it go on as they are");
             warnings.push(FieldError::about(host, reason));
         }
     }

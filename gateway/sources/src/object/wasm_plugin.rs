@@ -170,7 +170,7 @@ pub(crate) fn convert(
     if let Some(name) = pull_secret.as_ref().filter(|name| check_name(ObjectKind::Secret, name).is_err()) {
         return Err(FieldError::about(
             name,
-            format!("imagePullSecret: {name:?} is no name of a Secret in the same namespace"),
+            format!("imagePullSecret: {name:?} is not a name of a Secret in the same namespace"),
         ));
     }
     if spec.image_pull_policy.as_deref() == Some("Always") {
@@ -219,7 +219,7 @@ fn url(url: &str) -> Result<String, FieldError> {
         Some(("https" | "oci" | "file", rest)) if !rest.is_empty() => Ok(url.to_owned()),
         // An attacker who replaces the module in transit could run code in the mesh.
         Some(("http", _)) => bad("is not supported: use https, oci or file"),
-        Some(_) => bad("is no address of https, oci or file"),
+        Some(_) => bad("is not an address of https, oci or file"),
         None => Ok(format!("oci://{url}")),
     }
 }

@@ -108,7 +108,7 @@ async fn a_learner_makes_no_root() {
     let mut status = world.state.status.borrow().clone();
     status.voters = vec![2];
     world.state.status = tokio::sync::watch::Sender::new(status).subscribe();
-    let refused = start(&world.state, None).await.expect_err("it is no keeper");
+    let refused = start(&world.state, None).await.expect_err("it is not a keeper");
     assert!(refused.message.contains("is not a keeper"), "{}", refused.message);
     assert_eq!(world.ca().roots.len(), 1);
 }

@@ -191,7 +191,7 @@ fn validation(spec: &Value, own: &Label) -> Option<Frontend> {
     let references = || items(&spec["caCertificateRefs"]);
     let other = references().find(|reference| authority(reference).is_none()).map(|reference| {
         let name = reference["name"].as_str().unwrap_or_default();
-        StatusReason::new("InvalidCACertificateKind", format!("caCertificateRefs: {name} is no ConfigMap or Secret"))
+        StatusReason::new("InvalidCACertificateKind", format!("caCertificateRefs: {name} is not a ConfigMap or Secret"))
     });
     let mode = if spec["mode"] == "AllowInsecureFallback" { ClientMode::Any } else { ClientMode::Valid };
     (!spec.is_null())
@@ -245,7 +245,7 @@ impl GatewayListenerSpec {
         let secret = |reference: &Value| referred(reference, "Secret", "Secret", Some(own.clone()));
         let other = references.iter().find(|reference| secret(reference).is_none()).map(|reference| {
             let name = reference["name"].as_str().unwrap_or_default();
-            StatusReason::new("InvalidCertificateRef", format!("certificateRefs: {name} is no Secret"))
+            StatusReason::new("InvalidCertificateRef", format!("certificateRefs: {name} is not a Secret"))
         });
         let (clients, other_authority) =
             validation(&self.tls.frontend_validation, own).filter(|_| is_terminated).unzip();

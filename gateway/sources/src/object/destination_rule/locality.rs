@@ -80,7 +80,7 @@ fn share(place: &str, permille: u32) -> Result<LocalityShare, FieldError> {
     let mut next = || parts.next().transpose().map(Option::flatten);
     let (region, zone, rest) = (next()?, next()?, next()?);
     if rest.is_some() || (region.is_none() && zone.is_some()) {
-        let reason = format!("{DISTRIBUTE}: {place:?} is no locality: write region/zone/*, region/* or *");
+        let reason = format!("{DISTRIBUTE}: {place:?} is not a locality: write region/zone/*, region/* or *");
         return Err(FieldError::about(place, reason));
     }
     Ok(LocalityShare { region, zone, own: false, permille })

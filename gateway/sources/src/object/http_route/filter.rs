@@ -115,7 +115,7 @@ fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -
     let Some(share) = share.filter(|_| part <= whole) else {
         return Err(FieldError::about(
             "requestMirror",
-            format!("requestMirror: {part} of {whole} is no share: use 0 to 100 percent"),
+            format!("requestMirror: {part} of {whole} is not a valid share: use 0 to 100 percent"),
         ));
     };
     Ok(backend(backend_ref, namespace, share, "it gets no copies of requests", warnings))

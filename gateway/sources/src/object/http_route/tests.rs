@@ -96,8 +96,8 @@ fn what_is_not_understood_refuses_the_route() {
             "use Exact or RegularExpression",
         ),
         (rule(json!({"filters": [{"type": "RequestMirror"}]})), "missing field `requestMirror`"),
-        (rule(mirror(json!({"percent": 101}))), "101 of 100 is no share"),
-        (rule(mirror(json!({"fraction": {"numerator": 0, "denominator": 0}}))), "0 of 0 is no share"),
+        (rule(mirror(json!({"percent": 101}))), "101 of 100 is not a valid share"),
+        (rule(mirror(json!({"fraction": {"numerator": 0, "denominator": 0}}))), "0 of 0 is not a valid share"),
         (rule(mirror(json!({"percent": 1, "fraction": {"numerator": 1}}))), "either percent or fraction"),
         (
             rule(
