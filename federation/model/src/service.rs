@@ -238,10 +238,11 @@ impl LocalService {
     /// The export that describes this service to the federation.
     #[must_use]
     pub fn export(&self) -> Export {
-        let identities = self.endpoints.iter().filter(|e| e.sidecar_port.is_some()).map(|e| e.workload.clone());
+        let identities: BTreeSet<_> =
+            self.endpoints.iter().filter(|e| e.sidecar_port.is_some()).map(|e| &e.workload).collect();
         Export {
             ports: self.ports.clone(),
-            identities: identities.take(IDENTITIES_PER_EXPORT_MAX).collect(),
+            identities: identities.into_iter().take(IDENTITIES_PER_EXPORT_MAX).cloned().collect(),
             terminated: self.endpoints.iter().any(|e| e.sidecar_port.is_none()),
             settings: self.settings.clone(),
         }

@@ -462,3 +462,14 @@ fn only_named_identities_of_that_cluster_may_answer() {
     assert!(may(&world, "spiffe://us-west.acme.mesh/gateway/gw-1"));
     assert!(!may(&world, "spiffe://us-east.acme.mesh/gateway/gw-1"));
 }
+
+#[test]
+fn export_lists_a_second_service_account_behind_many_instances_of_the_first() {
+    let instance = |host| {
+        let workload = if host < 100 { "shop/reviews" } else { "shop/canary" }.parse().expect("a workload");
+        Endpoint { workload, sidecar_port: Some(15006), ..endpoint(host) }
+    };
+    let service = LocalService { endpoints: (1..=100).map(instance).collect(), ..LocalService::default() };
+    let identities: Vec<String> = service.export().identities.iter().map(ToString::to_string).collect();
+    assert_eq!(identities, ["shop/canary", "shop/reviews"]);
+}
