@@ -1,5 +1,5 @@
 # The image from source, on a machine that has only Docker. Releases get theirs from deploy/packages/image.
-#   docker build -f deploy/Dockerfile -t isthmus:0.3.0 .
+#   docker build -f deploy/Dockerfile -t isthmus:0.4.0 .
 # The sidecar's profile is used only if it was recorded with this compiler.
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /source
