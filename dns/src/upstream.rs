@@ -37,7 +37,7 @@ pub(crate) enum UpstreamError {
     Io(#[from] std::io::Error),
     #[error("the question cannot be encoded: {0}")]
     Encode(#[from] hickory_proto::ProtoError),
-    #[error("the answer is truncated over TCP too")]
+    #[error("the upstream DNS server's answer is truncated even over TCP")]
     Truncated,
     #[error("the upstream DNS server did not answer in time")]
     TimedOut,

@@ -128,7 +128,7 @@ impl OwnIdentity {
             return;
         }
         let bundle = TrustBundle::new(self.federation.clone(), committed.0.clone())
-            .inspect_err(|error| tracing::error!(%error, "the registry's roots are unusable; the old ones stay"))
+            .inspect_err(|error| tracing::error!(%error, "cannot use the registry's root CAs; keeping the old ones"))
             .ok()
             .filter(|bundle| !bundle.is_root_unknown(&self.chain, clock::now()));
         let has_roots = bundle.is_some();
@@ -186,7 +186,7 @@ impl OwnIdentity {
         let Some((keys, _)) = &self.next else { return Ok(()) };
         let credentials = keys.clone().certified(certificates)?;
         if let Err(error) = self.keep_former(registry, &certificates.root) {
-            tracing::error!(%error, "the credentials of the previous root are not saved: sidecars that are switched off now will need new tokens");
+            tracing::error!(%error, "cannot save the credentials of the previous root CA, so sidecars that are currently offline will need new tokens");
         }
         credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
         self.live.set_credentials(credentials.chain(), credentials.key().clone())?;
@@ -240,7 +240,7 @@ impl OwnIdentity {
     fn start_over(&mut self) {
         self.next = None;
         if let Err(error) = std::fs::remove_dir_all(self.data.next_identity()) {
-            tracing::error!(%error, "keys that cannot be used stay on disk");
+            tracing::error!(%error, "cannot delete the keys of a failed certificate renewal");
         }
     }
 }

@@ -100,7 +100,7 @@ async fn serve_membership(
     };
     let gateway = started.inspect_err(|_| stop.cancel())?;
     if stop.run_until_cancelled(Box::pin(join_again(&gateway.state, join))).await.is_some() {
-        tracing::warn!("this gateway has joined again with new keys, and restarts");
+        tracing::warn!("this gateway has joined again with new keys; restarting");
         shutdown.cancel();
         gateway.finish().await;
         return Ok(if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) });

@@ -47,9 +47,9 @@ pub(crate) enum GetError {
     Request(#[from] http::Error),
     #[error("the answer broke off or has more than {0} bytes")]
     Body(usize),
-    #[error("the answer has the status {0}, and redirects are not followed")]
+    #[error("the server responded with status {0} (redirects are not followed)")]
     Status(StatusCode),
-    #[error("the answer is not text")]
+    #[error("the response body is not text")]
     Content,
 }
 

@@ -186,7 +186,7 @@ fn start_log(targets: Targets) {
     let lines = SingleLineFormat { has_colours: has_colours() };
     let stderr = tracing_subscriber::fmt::layer().with_writer(move || lines).with_ansi(lines.has_colours);
     if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
-        warn!("log output was set up before: the sidecar's own log configuration is not used");
+        warn!("logging is already initialized, so the sidecar's log configuration is ignored");
     }
 }
 

@@ -47,7 +47,7 @@ const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins"
 #[derive(Debug, thiserror::Error)]
 pub enum ModuleError {
     /// The gateway has not finished its own download.
-    #[error("the program is being fetched")]
+    #[error("the gateway is still fetching the Wasm module")]
     Pending,
     /// The sidecar has no connection to a gateway.
     #[error("the sidecar is not connected to a gateway")]
@@ -56,13 +56,13 @@ pub enum ModuleError {
     #[error("{}", .0.message())]
     Gateway(#[from] tonic::Status),
     /// The download exceeds this many bytes.
-    #[error("the program from the gateway is larger than {0} bytes")]
+    #[error("the Wasm module from the gateway is larger than {0} bytes")]
     TooLarge(usize),
     /// The download does not have this digest.
-    #[error("the program from the gateway does not have the SHA-256 {0}")]
+    #[error("the Wasm module from the gateway does not match the SHA-256 {0}")]
     WrongDigest(Digest),
     /// The download took longer than this.
-    #[error("the gateway did not send the program within {0:?}")]
+    #[error("the gateway did not send the Wasm module within {0:?}")]
     Timeout(Duration),
 }
 

@@ -142,7 +142,7 @@ async fn a_landing_side_refuses_connect_to_a_port_that_speaks_http() {
             assert_eq!(response.status(), expected, "port {port}");
             if expected == StatusCode::FORBIDDEN {
                 let text = response.into_body().collect().await.expect("a body").to_bytes();
-                assert_eq!(text, "port 9080 of shop/reviews speaks HTTP: it takes requests, and no CONNECT\n");
+                assert_eq!(text, "port 9080 of shop/reviews speaks HTTP, so it does not accept CONNECT\n");
             }
         }
     }

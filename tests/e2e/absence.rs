@@ -124,7 +124,7 @@ async fn removing_a_gateway_fails_no_calls_and_it_can_rejoin_with_a_token() {
     client.send_many("reviews", 0..50).await;
 
     second.start(None);
-    wait_for_problem_text(&second, "it was removed").await;
+    wait_for_problem_text(&second, "was removed, replaced or fenced").await;
     second.crash().await;
     second.start(Some(&east.join_token("us-east").await));
     wait_for_keepers(&east, 3).await;

@@ -101,7 +101,7 @@ async fn rebuilt_founder_waits_for_takeover_instead_of_founding_a_new_federation
 
     crash_and_wipe(&mut east).await;
     east.start(None);
-    east.process().wait_for_output("is not founded again").await;
+    east.process().wait_for_output("cannot found the federation, because it exists").await;
     east.process().wait().await;
     east.start(Some("@credential"));
     east.process().wait_for_output("isthmus registry takeover").await;

@@ -45,7 +45,7 @@ async fn a_user_that_is_not_listed_gets_nothing_over_the_socket() {
     east.start(None);
     east.ready().await;
     let stranger = Client::of_own_user(&east, "us-east.sock", "productpage", 30);
-    let refusal = format!("user {} is not a workload: see `control_socket.workloads`", own_uid());
+    let refusal = format!("user {} is not mapped to a workload: see `control_socket.workloads`", own_uid());
     wait_until("the refusal", async || {
         http::get(stranger.status(), "/readyz").await.is_ok_and(|answer| answer.body.contains(&refusal))
     })

@@ -119,7 +119,7 @@ fn bad_tokens(right: &str, good: &str, spent: &str, expired: &str, revoked: &str
             "for another cluster, told by the token",
             right.clone(),
             altered(|token| token.cluster = Some("eu-central".parse().expect("valid"))),
-            "the token is for cluster eu-central, the configuration says ap-south",
+            "the token is for cluster eu-central, but the configuration says ap-south",
         ),
         (
             "for another cluster, told by the registry",
@@ -131,7 +131,7 @@ fn bad_tokens(right: &str, good: &str, spent: &str, expired: &str, revoked: &str
             "for another federation",
             right.replace(DOMAIN, "other.mesh"),
             good.to_owned(),
-            "the token is for federation acme.mesh, the configuration says other.mesh",
+            "the token is for federation acme.mesh, but the configuration says other.mesh",
         ),
     ]
 }

@@ -78,7 +78,7 @@ async fn voter_that_discarded_its_registry_must_rejoin_with_a_new_token() {
     fs::copy(west.path("data/registry.redb"), &own).expect("copied");
     eu.start(None);
     assert!(!eu.process().wait().await.success());
-    assert!(eu.process().stderr().contains("is not the one that this gateway had"), "{}", eu.process().stderr());
+    assert!(eu.process().stderr().contains("does not match the id in node.json"), "{}", eu.process().stderr());
     fs::remove_file(&own).expect("there");
 
     // The federation was not restored, so this voter's vote could lose entries that it had acknowledged.

@@ -28,7 +28,7 @@ async fn untrusted_cluster_needs_explicit_grants_to_call_or_export() {
     let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Private).await;
     let client = Client::run(&laptop, "client", 12).await;
     export_to(&east, "details", "*, laptop?");
-    wait_for_problem_text(&east, "admits no cluster").await;
+    wait_for_problem_text(&east, "matches no cluster").await;
     east.vip("details").await;
     export_to(&east, "reviews", "eu, lap*");
     answers_from(client.outbound(), "reviews", "us-east").await;

@@ -206,10 +206,10 @@ pub enum VerifyError {
         federation: FederationDomain,
     },
     /// The peer has a valid identity, but not the expected one.
-    #[error("the peer is {0}, which is not the identity that was called")]
+    #[error("the peer is {0}, which is not the expected identity")]
     Unexpected(SpiffeId),
     /// A peer with a certificate of Istio is not the workload that was called.
-    #[error("the peer is {found}, and {called} was called")]
+    #[error("the peer is {found}, but {called} was expected")]
     OtherWorkload {
         /// The workload in its certificate.
         found: WorkloadName,

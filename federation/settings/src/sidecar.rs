@@ -81,5 +81,5 @@ impl SidecarListeners {
 /// A message that shows the expected format.
 pub fn parse_network(text: &str) -> Result<IpNet, &'static str> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")
+    network.map_err(|_| "expected an IP address or a CIDR range, such as 172.17.0.0/16")
 }

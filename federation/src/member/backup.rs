@@ -53,7 +53,7 @@ pub struct BackupImage {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The registry is still empty.
-    #[error("this gateway has not heard of its federation yet: see `isthmus status` for the registry")]
+    #[error("this gateway has not received the registry yet: see `isthmus status` for the registry")]
     NotFounded,
     /// This gateway cannot unseal the root key, and a federation restored without it could admit no gateway.
     #[error("this gateway does not keep the root's key, which a backup needs: ask one that does: {}", keepers.join(", "))]

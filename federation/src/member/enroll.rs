@@ -97,7 +97,7 @@ pub enum EnrollError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The token is for another federation.
-    #[error("the token is for federation {token}, the configuration says {configured}: check `federation`")]
+    #[error("the token is for federation {token}, but the configuration says {configured}: check `federation`")]
     WrongFederation {
         /// The federation in the token.
         token: FederationDomain,
@@ -106,7 +106,7 @@ pub enum EnrollError {
     },
     /// The token is for another cluster. Nothing was sent.
     #[error(
-        "the token is for cluster {token}, the configuration says {configured}: check `cluster`, and that it is not a workload token: joining takes one of `token create --cluster {configured}`"
+        "the token is for cluster {token}, but the configuration says {configured}: check `cluster`. A gateway cannot join with a workload token; it needs a token from `token create --cluster {configured}`"
     )]
     WrongCluster {
         /// The cluster in the token.
@@ -153,7 +153,7 @@ pub enum EnrollError {
     NotAFounding,
     /// The offline root has not signed yet.
     #[error(
-        "founding needs the signature of the offline root: continue with `isthmus init --signed FILE`, or remove {path} to found otherwise"
+        "founding needs the signature of the offline root: continue with `isthmus init --signed FILE`, or remove {path} to start over"
     )]
     WaitsForRoot {
         /// The file that records the pending request.

@@ -270,7 +270,7 @@ async fn request_admission(
         Some(ReplyResult::Refusal(refusal)) => {
             Err(serde_json::from_slice::<Refusal>(&refusal).map_err(|error| bad(error.to_string()))?.into())
         }
-        None => Err(bad("the answer is empty".to_owned())),
+        None => Err(bad("the join response is empty".to_owned())),
     }
 }
 

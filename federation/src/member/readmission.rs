@@ -74,11 +74,11 @@ impl readmission_server::Readmission for ReadmissionService {
         let (Inquiry { node, key, founded_at, readmission }, registry) =
             (request.into_inner(), self.registry.borrow().clone());
         if registry.predates(node) || self.quorum.age().is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX) {
-            return Err(Status::unavailable("the contacted gateway has no contact with a quorum"));
+            return Err(Status::unavailable("the contacted gateway cannot reach a quorum"));
         }
         if founded_at.is_some() && founded_at != self.proposer.local.lineage.founded_at() {
             return Err(Status::failed_precondition(
-                "the contacted gateway belongs to another founding of the federation",
+                "the contacted gateway belongs to a separately founded federation of the same name",
             ));
         }
         let key = Digest(key.try_into().map_err(|_| Status::invalid_argument("key: expected 32 bytes"))?);

@@ -30,7 +30,7 @@ use crate::rpc::peer::{PeerAddress, RaftPeer};
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// Another federation's backup.
-    #[error("the backup is of federation {found}, the configuration says {configured}: check `federation`")]
+    #[error("the backup is of federation {found}, but the configuration says {configured}: check `federation`")]
     WrongFederation {
         /// The federation in the backup.
         found: FederationDomain,

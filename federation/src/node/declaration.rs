@@ -42,7 +42,7 @@ impl Handle {
                     let command =
                         Command::Declare { declaration: declaration.clone(), gateway: context.name.gateway.clone() };
                     if let Err(error) = self.propose(command).await {
-                        tracing::warn!(%error, "the section `declare` is not applied yet");
+                        tracing::warn!(%error, "cannot apply the configuration's `declare` section; retrying");
                         sleep(RETRY_PAUSE).await;
                     } else if former.is_none() {
                         former = before

@@ -38,7 +38,7 @@ pub enum StartError {
         path: String,
     },
     /// The registry file's id differs from the id in `node.json`.
-    #[error("the registry at {path} is not the one that this gateway had: restore the data directory's original files")]
+    #[error("the registry at {path} does not match the id in node.json: restore the data directory's original files")]
     RegistrySwapped {
         /// The file's path.
         path: String,
@@ -47,7 +47,7 @@ pub enum StartError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// The Raft timing is invalid.
-    #[error("raft timing: {0}: `heartbeat` must be below `election_min`, and that below `election_max`")]
+    #[error("invalid Raft timing ({0}): the settings must satisfy `heartbeat` < `election_min` < `election_max`")]
     Timing(#[from] Box<openraft::ConfigError>),
     /// The Raft library stopped.
     #[error("the registry's replica stopped: {0}; check the disk under the data directory")]

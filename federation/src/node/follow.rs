@@ -41,7 +41,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, thiserror::Error)]
 pub enum FollowError {
     /// No gateway of the cluster offers a different registry with a quorum.
-    #[error("no gateway of cluster {0} answers with another registry that has a quorum: see `isthmus cluster list`")]
+    #[error("no gateway of cluster {0} offers a different registry with a quorum: see `isthmus cluster list`")]
     NoSource(ClusterName),
     /// The other registry does not come from a takeover, or this gateway has already abandoned it.
     #[error("this gateway can only follow a new takeover: run `isthmus registry takeover` in cluster {0} first")]
@@ -219,7 +219,7 @@ async fn follow(
             return Err(transfer_error("the snapshot has an unexpected lineage or no newer epoch; check the clocks"));
         }
         file::replace(context, mark, move |path, id| store::seed_image(path, id, &image)).await?;
-        tracing::warn!(cluster = %peer.cluster, "this gateway has given up its registry for one that was taken over");
+        tracing::warn!(cluster = %peer.cluster, "this gateway has switched to the registry created by a takeover");
         Ok(())
     };
     supervisor.restart(replace).await

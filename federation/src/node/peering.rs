@@ -107,7 +107,7 @@ impl PeeringService {
         let ended: Vec<_> = serde_json::from_slice(&request.ended_maintenance).unwrap_or_default();
         for command in context.committed().maintenance_to_end(caller.cluster(), &ended) {
             if let Err(error) = self.supervisor.propose(command).await {
-                tracing::warn!(%error, "cannot end a drain or evacuation that the rejoining cluster has ended");
+                tracing::warn!(%error, "cannot record that the rejoining cluster ended a drain or evacuation");
             }
         }
         let mut before = 0;

@@ -106,7 +106,7 @@ impl Supervisor {
             if is_stopped && disk_usage(&self.context.data.registry_path()).1 >= DISK_FREE_MIN {
                 match self.restart::<StartError>(async { Ok(()) }).await {
                     Ok(()) => tracing::info!("the registry's replica runs again"),
-                    Err(error) => tracing::warn!(%error, "the registry's replica cannot resume yet"),
+                    Err(error) => tracing::warn!(%error, "cannot restart the registry's replica yet"),
                 }
             }
         }

@@ -38,7 +38,7 @@ pub enum TakeoverError {
     MajorityAnswers,
     /// The registry works, but nobody can administer it.
     #[error(
-        "a majority of the voters answers, so the registry needs no takeover. If all administrators are lost for good, add --despite-quorum to become one"
+        "a majority of the voters answers, so the registry needs no takeover. If all administrators are permanently lost, add --despite-quorum to make this cluster an administrator"
     )]
     OnlyAdministratorsLost,
     /// Another cluster has already taken over.
@@ -51,13 +51,13 @@ pub enum TakeoverError {
     #[error("{0}: take over in a cluster that `isthmus cluster list` shows as a keeper, or restore a backup")]
     Refused(#[from] Refusal),
     /// The root is offline.
-    #[error("the root's key is offline, so its operator has to sign: see `isthmus registry takeover --help`")]
+    #[error("the root's key is offline, so its holder must sign the takeover: see `isthmus registry takeover --help`")]
     Unsigned,
     /// The signature does not match this gateway and its current registry.
-    #[error("the takeover was not signed by the root for this gateway and its present registry: begin again")]
+    #[error("the takeover was not signed by the root for this gateway and its current registry: export and sign it again")]
     WrongSignature,
     /// The root's key cannot be used here.
-    #[error("this gateway cannot sign with the root's key ({0}): ask one that `isthmus ca show` lists as a keeper")]
+    #[error("this gateway cannot sign with the root's key ({0}): use a gateway that `isthmus ca show` lists as a keeper")]
     Key(#[from] IdentityError),
     /// The registry's file could not be replaced.
     #[error(transparent)]

@@ -73,7 +73,7 @@ enum InquiryError {
     Refused(#[from] Refusal),
     #[error("{}", root_cause(.0))]
     Unanswered(#[from] Status),
-    #[error("its request waits for the root's signature: see `isthmus csr list` at an administrator")]
+    #[error("its certificate request awaits the root's signature: see `isthmus csr list` at an administrator")]
     Unsigned,
     #[error(transparent)]
     Identity(#[from] IdentityError),

@@ -132,7 +132,7 @@ fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Opt
 pub(crate) enum UntrustedClock {
     #[error("{0}")]
     Outvoted(Outvoted),
-    #[error("its clock differed from the voters' clocks when they last answered")]
+    #[error("the leader's clock differed from the voters' clocks at the last comparison")]
     Unconfirmed,
 }
 
@@ -254,7 +254,7 @@ pub(crate) async fn monitor_clock(raft: Raft, clocks: Clocks, shutdown: Cancella
         if clocks.in_sync.swap(in_sync, Ordering::Relaxed) != in_sync {
             match clocks.check_clock(&raft) {
                 ClockStatus::Outvoted(outvoted) => {
-                    tracing::error!("this gateway leads the registry no more: {outvoted}")
+                    tracing::error!("this gateway can no longer lead the registry: {outvoted}")
                 }
                 _ => tracing::info!(fit = in_sync, "this gateway's clock sync status changed"),
             }

@@ -191,7 +191,7 @@ impl ReplicaClient {
         if let (Some(theirs), Some(ours)) = (answer.vote(), rpc.vote()) {
             check_term(theirs.leader_id().term, ours.leader_id().term).map_err(RaftRpcError::Refused)?;
             if theirs > ours && self.is_untrusted() {
-                return Err(RaftRpcError::Answer("an untrusted gateway reports a later leader".to_owned()));
+                return Err(RaftRpcError::Answer("an untrusted gateway claims that there is a newer leader".to_owned()));
             }
         }
         Ok((answer, reply.quiet_for_ms > 0))

@@ -278,10 +278,10 @@ pub struct Protocols {
 /// The error when a replica does not, or may not, support the protocol version that a command needs.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unsupported {
-    #[error("this needs protocol {needed} on every gateway, and {gateway} {spoken}: upgrade it")]
+    #[error("this change needs protocol {needed} on every gateway, but {gateway} {spoken}: upgrade it")]
     Outdated { needed: u32, gateway: String, spoken: Spoken },
     #[error(
-        "this needs protocol {needed} on every gateway, and {gateway} has not reported its version: start it, or see `isthmus problem list`"
+        "this change needs protocol {needed} on every gateway, but {gateway} has not reported its version: start it, or see `isthmus problem list`"
     )]
     Unknown { needed: u32, gateway: String },
 }

@@ -255,7 +255,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> CliError {
         StatusCode::SERVICE_UNAVAILABLE => CliError::Unavailable(message),
         // Gateways of all releases answer an unknown route with these words.
         StatusCode::NOT_FOUND if message.starts_with("there is no /v1/") => CliError::Failed(format!(
-            "the gateway does not know this command ({message}): upgrade it to the version of `isthmus --version`"
+            "the gateway does not know this command ({message}): upgrade it to the version shown by `isthmus --version`"
         )),
         _ => CliError::Failed(message),
     }

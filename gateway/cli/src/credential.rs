@@ -94,7 +94,7 @@ impl CreateArgs {
         let (status, ca) = (asker.client.get("/v1/status").await?, asker.client.get("/v1/ca").await?);
         let status: Status = serde_json::from_value(status).map_err(|error| unreadable(&error))?;
         let ca: Ca = serde_json::from_value(ca).map_err(|error| unreadable(&error))?;
-        let unfounded = || CliError::Unavailable("the gateway has not heard of its federation yet".to_owned());
+        let unfounded = || CliError::Unavailable("the gateway has not received the registry yet".to_owned());
         Ok((status.federation, ca.roots.last().ok_or_else(unfounded)?.key))
     }
 }

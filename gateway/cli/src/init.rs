@@ -132,7 +132,7 @@ fn signed(
 ) -> Result<(), CliError> {
     let file: SignedFile = read::<Signed>(path)?;
     if file.federation != name.federation {
-        let why = format!("it is for federation {}, the configuration says {}", file.federation, name.federation);
+        let why = format!("it is for federation {}, but the configuration says {}", file.federation, name.federation);
         return Err(failed(path, why));
     }
     let found = |_| member::found_signed(name, data, |requests| file.answer_to(requests).cloned());

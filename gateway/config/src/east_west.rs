@@ -87,7 +87,7 @@ pub(super) fn advertise(top: &mut ConfigSection<'_>, listen: Option<&Listen>) ->
         let host = HostPort::with_default_port(text, port).map_err(|error| error.to_string())?;
         match host.address() {
             Some(at) if at.ip().is_unspecified() || at.ip().is_multicast() || at.port() == 0 => {
-                Err(format!("{text} is not an address that others can dial"))
+                Err(format!("{text} is not an address that other gateways can dial"))
             }
             _ => Ok(host),
         }
@@ -108,13 +108,13 @@ pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Opti
     let proxy = section.value("proxy", proxy_url);
     let proxy_credentials = section.value("proxy_credentials", |text| match text {
         "" => Err("the path is empty"),
-        _ if !has_proxy => Err("there is no `east_west.proxy`: name the proxy, or remove this line"),
+        _ if !has_proxy => Err("proxy credentials require `east_west.proxy`: set it, or remove this line"),
         _ => Ok(base.join(text)),
     });
     let relay = section.value("relay", boolean).unwrap_or(true);
     let has_no_address = advertise.is_some_and(|advertise| advertise.0.is_empty());
     let relayed = section.value("relayed", |text| match boolean(text)? {
-        false if has_no_address => Err("with `advertise: []`, no gateway could reach this one: remove one of the two"),
+        false if has_no_address => Err("`relayed: false` with `advertise: []` makes this gateway unreachable: remove either setting"),
         relayed => Ok(relayed),
     });
     let sidecars = section.value("sidecars", |text| match text {
@@ -129,11 +129,11 @@ pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Opti
 /// Parses the URL of an HTTP proxy. Errors never quote `text`, which may contain a password.
 fn proxy_url(text: &str) -> Result<ProxyUrl, &'static str> {
     if text.contains('@') {
-        return Err("the URL must not contain USER:PASSWORD: put it in the file of `east_west.proxy_credentials`");
+        return Err("the URL must not contain USER:PASSWORD: put it in the file named by `east_west.proxy_credentials`");
     }
     let host = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let host = HostPort::with_default_port(host, 80);
-    host.map(ProxyUrl).map_err(|_| "write http://HOST:PORT; the connections inside have their own TLS")
+    host.map(ProxyUrl).map_err(|_| "the proxy URL must be http://HOST:PORT (tunneled connections use their own TLS)")
 }
 
 #[cfg(test)]
@@ -165,10 +165,10 @@ mod tests {
         for (extra, why) in [
             ("advertise: [a b]", "is not an address"),
             ("advertise: [a, b, c, d, e, f, g, h, i]", "8 entries at most"),
-            ("advertise: []\neast_west: {relayed: false}", "no gateway could reach this one"),
+            ("advertise: []\neast_west: {relayed: false}", "makes this gateway unreachable"),
             ("east_west: {proxy: \"http://me:hunter2@proxy:3128\"}", "proxy_credentials"),
-            ("east_west: {proxy: \"socks5://proxy:1080\"}", "write http://HOST:PORT"),
-            ("east_west: {proxy_credentials: login}", "there is no `east_west.proxy`"),
+            ("east_west: {proxy: \"socks5://proxy:1080\"}", "must be http://HOST:PORT"),
+            ("east_west: {proxy_credentials: login}", "credentials require `east_west.proxy`"),
             ("east_west: {sidecars: never}", "auto, direct or gateway"),
         ] {
             let message = parse(extra).expect_err(extra);

@@ -65,7 +65,7 @@ fn authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<External
     let fail_open = section.scalar("failOpen", boolean);
     let status = section.scalar("statusOnError", |text| match text.parse() {
         Ok(status) if (400..600).contains(&status) => Ok(status),
-        _ => Err("the status of a failure must be 400 to 599"),
+        _ => Err("the HTTP status must be 400 to 599"),
     });
     let body = section.optional_section("includeRequestBodyInCheck", body_check);
     Some(ExternalAuthorizer {

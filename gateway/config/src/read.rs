@@ -243,7 +243,7 @@ fn control_socket(section: &mut ConfigSection<'_>, base: &Path) -> Option<Contro
         }
         if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Err(format!(
-                "a socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes, and {} has more",
+                "a socket's path must be at most {SOCKET_PATH_BYTES_MAX} bytes, but {} is longer",
                 path.display()
             ));
         }
@@ -352,7 +352,7 @@ fn vip_range(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>, own: &
 fn vip_port(top: &mut ConfigSection<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
     top.value("vip_port", |text| {
         let port = text.parse::<NonZeroU16>().map_err(|_| "write a port, such as 15003")?.get();
-        range.ok_or("it needs a `vip_range`")?;
+        range.ok_or("this setting needs a `vip_range`")?;
         let taken = listen.into_iter().flat_map(Listen::all).find(|(_, other)| other.port() == port);
         taken.map_or(Ok(port), |(other, _)| Err(format!("{port} is already taken by `listen.{other}`")))
     })

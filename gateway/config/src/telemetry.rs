@@ -98,7 +98,7 @@ fn read_server(section: &mut ConfigSection<'_>) -> Option<Prometheus> {
         {
             Ok(uri)
         }
-        _ => Err(format!("{text:?} is not a server: write it as in http://prometheus.monitoring.svc:9090")),
+        _ => Err(format!("{text:?} is not a server URL: write one like http://prometheus.monitoring.svc:9090")),
     });
     Some(Prometheus { url: url? })
 }
@@ -150,7 +150,7 @@ fn read_collector(section: &mut ConfigSection<'_>) -> Option<TracingConfig> {
             Ok(text.to_owned())
         }
         _ => Err(format!(
-            "{text:?} is not a collector: write HOST:PORT, for example otel-collector.observability.svc.cluster.local:4317"
+            "{text:?} is not a collector address: write HOST:PORT, for example otel-collector.observability.svc.cluster.local:4317"
         )),
     });
     let protocol = section.scalar("protocol", |text| match text {

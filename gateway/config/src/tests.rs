@@ -184,7 +184,7 @@ fn each_value_is_checked() {
         ("listen: 127.0.0.1\n", "6: expected fields in listen"),
         ("listen: {http: 127.0.0.1}\n", "6: `listen.http` is not a field; there are east_west"),
         ("listen: {east_west: 0.0.0.0}\n", "1: `advertise` is missing"),
-        ("advertise: 0.0.0.0:15443\n", "6: `advertise`: 0.0.0.0:15443 is not an address that others can dial"),
+        ("advertise: 0.0.0.0:15443\n", "6: `advertise`: 0.0.0.0:15443 is not an address that other gateways can dial"),
         ("opaque_ports: [25, 0]\n", "6: `opaque_ports`: \"0\" is not a port: write a number from 1 to 65535"),
         (
             "ingress: {gateway: a, https: 127.0.0.1:15012, certificates: t}\n",
@@ -209,7 +209,7 @@ fn each_value_is_checked() {
         ("proxy_protocol: {dns: [10.0.0.7]}\n", "6: `proxy_protocol.dns` is not a field; there are east_west, ingress"),
         ("proxy_protocol: {ingress: [10.0.0.7]}\n", "6: `proxy_protocol.ingress`: there is no `ingress`"),
         ("vip_range: 10.11.0.1/16\n", "6: `vip_range`: 10.11.0.1/16 has bits behind its prefix: write 10.11.0.0/16"),
-        ("vip_port: 15003\n", "6: `vip_port`: it needs a `vip_range`"),
+        ("vip_port: 15003\n", "6: `vip_port`: this setting needs a `vip_range`"),
         ("vip_port: 15001\nvip_range: 10.11.0.0/16\n", "6: `vip_port`: 15001 is already taken by `listen.egress`"),
         ("vip_range: 10.11.0.0/31\n", "6: `vip_range`: 10.11.0.0/31 has no room"),
         ("vip_range: 127.0.0.0/8\n", "6: `vip_range`: 127.0.0.0/8 has the gateway's own address 127.0.0.1 in it"),
@@ -382,5 +382,5 @@ fn users_of_the_control_socket_are_checked_one_by_one() {
     assert!(problems("control_socket: {}\n").iter().any(|problem| problem == "6: `control_socket.path` is missing"));
     assert!(problems(&with("")).iter().any(|problem| problem.contains("has no value")), "{:?}", problems(&with("")));
     let long = format!("control_socket:\n  path: {}\n  workloads: {{1: shop/reviews}}\n", "a".repeat(101));
-    assert!(the_problem(&long).starts_with("7: `control_socket.path`: a socket's path has at most 100 bytes"));
+    assert!(the_problem(&long).starts_with("7: `control_socket.path`: a socket's path must be at most 100 bytes"));
 }

@@ -365,7 +365,7 @@ pub(crate) fn check(
             workload_entry::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::WorkloadEntry)
         }
         ConfigMap => Ok(Object::ConfigMap(backend_tls::authorities(manifest).unwrap_or_default().to_owned())),
-        Secret => wasm_plugin::logins(manifest).map(Object::Secret).ok_or_else(|| FieldError::new("it has no logins")),
+        Secret => wasm_plugin::logins(manifest).map(Object::Secret).ok_or_else(|| FieldError::new("the Secret has no readable .dockerconfigjson")),
         ReferenceGrant => reference_grant::convert(typed(manifest, warnings)?).map(Object::ReferenceGrant),
         ServiceEntry => {
             service_entry::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::ServiceEntry)

@@ -38,7 +38,7 @@ pub(super) async fn try_addresses(
     let allows_loopback = is_loopback(state.config.listen.east_west.ip());
     let mut literal = addresses.iter().filter_map(HostPort::address);
     if let Some(address) = literal.find(|one| !is_dialable(one, allows_loopback) || is_metadata_service(one.ip())) {
-        return Err(bad(format!("{address} is not an address at which other clusters reach a gateway")));
+        return Err(bad(format!("{address} cannot be dialed by other clusters")));
     }
     if !state.paths.report().peers.values().any(|peer| peer.contact.cluster == cluster) {
         let why = format!("{cluster} has no other gateway: `isthmus cluster list` shows the members");

@@ -31,7 +31,7 @@ impl GatewaySnapshot {
     }
 
     fn trust(&self) -> Result<&Trust, AdminError> {
-        let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
+        let message = "this gateway has not received the registry yet: see `isthmus status` for the registry";
         self.registry.trust().ok_or_else(|| AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 

@@ -88,11 +88,11 @@ async fn service(
     let name = ServiceName { namespace, name };
     let traffic = dashboard::steadied(traffic(&state, true).await);
     let page = dashboard::service(&current_snapshot(&state), &traffic, latest_events(&state).await, &name);
-    let unknown = || AdminError::new(StatusCode::NOT_FOUND, format!("{name} is unknown here"));
+    let unknown = || AdminError::new(StatusCode::NOT_FOUND, format!("service {name} is unknown to this gateway"));
     let mut page = page.ok_or_else(unknown)?;
     if let Some(hours) = hours {
         let server = state.config.prometheus.as_ref().filter(|_| page.ranges.contains(&hours));
-        let server = &server.ok_or_else(|| bad(format!("hours: possible are {:?}", page.ranges)))?.url;
+        let server = &server.ok_or_else(|| bad(format!("`hours` must be one of {:?}", page.ranges)))?.url;
         let calls = calls_by_cluster(server, &name, hours).await;
         let failed = |error| AdminError::new(StatusCode::BAD_GATEWAY, format!("Prometheus at {server}: {error}"));
         page.clusters = calls.map_err(failed)?;

@@ -61,7 +61,7 @@ pub(super) async fn log(
     let LogRequest { service, filter, lasts_ms } = read_json("log", body)?;
     let lasts = Duration::from_millis(lasts_ms);
     if lasts > LOG_LASTS_MAX {
-        return Err(AdminError::new(StatusCode::BAD_REQUEST, "more can be logged for 24 hours at most"));
+        return Err(AdminError::new(StatusCode::BAD_REQUEST, "a log filter override must last 24 hours at most"));
     }
     state.live.orders().log(&service, filter.clone(), lasts)?;
     let own = watchable(&state, &service);

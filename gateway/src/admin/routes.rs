@@ -190,7 +190,7 @@ async fn list_events(
 
 async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, AdminError> {
     if state.pod.is_none() {
-        return Err(AdminError::new(StatusCode::NOT_FOUND, "this gateway runs in no cluster whose DNS it could ask"));
+        return Err(AdminError::new(StatusCode::NOT_FOUND, "cannot query cluster DNS, because this gateway is not in a pod"));
     }
     Ok(Json(api::NameLookup { failure: look_up().await.err() }))
 }

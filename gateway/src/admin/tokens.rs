@@ -173,7 +173,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
         return Err(AdminError::new(StatusCode::BAD_REQUEST, message));
     }
     let no_federation = || {
-        let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
+        let message = "this gateway has not received the registry yet: see `isthmus status` for the registry";
         AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     };
     let federation = reading.registry.federation().ok_or_else(no_federation)?;

@@ -50,7 +50,7 @@ pub(super) async fn enroll(
             let peer =
                 member::find_peer(&name, &config.join.peers, config.join.timeouts(), &connector.for_join()).await;
             if let Some(peer) = peer {
-                anyhow::bail!("the federation answers at {peer}, and is not founded again: join with --join @FILE");
+                anyhow::bail!("cannot found the federation, because it exists at {peer}: join with --join @FILE");
             }
             member::found(&name, &data).context("cannot found the federation")
         }

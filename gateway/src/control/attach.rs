@@ -292,7 +292,7 @@ impl SidecarSession {
 
 async fn send(outgoing: &AttachSender, message: ToSidecar) -> Result<(), Status> {
     let sent = outgoing.send(Ok(FromGateway { message: Some(message) })).await;
-    sent.map_err(|_| Status::cancelled("the sidecar is gone"))
+    sent.map_err(|_| Status::cancelled("the sidecar disconnected"))
 }
 
 /// Reads the first message of a stream, which must be a `Hello` and arrive within [`HELLO_TIMEOUT`].
@@ -385,7 +385,7 @@ async fn serve(
     tokio::select! {
         ended = session.run(incoming, outgoing) => ended,
         // Detaching here also works while `run` is blocked on a sidecar that does not read.
-        () = detached.cancelled() => Err(Status::aborted("the sidecar did not follow the new root in time: attach again")),
+        () = detached.cancelled() => Err(Status::aborted("the sidecar did not switch to the new root CA in time: attach again")),
     }
 }
 

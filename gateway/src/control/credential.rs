@@ -65,11 +65,11 @@ pub(super) fn authenticate(
 ) -> Result<(WorkloadName, SidecarCredential), Status> {
     match presented {
         PresentedCredential::User(_) if !hello.token_id.is_empty() => {
-            Err(Status::invalid_argument("the control socket authenticates by user: leave the token out"))
+            Err(Status::invalid_argument("the control socket authenticates by Unix user: omit the token"))
         }
         PresentedCredential::User(uid) => {
             let workload = users.get(&uid).cloned().ok_or_else(|| {
-                Status::permission_denied(format!("user {uid} is not a workload: see `control_socket.workloads`"))
+                Status::permission_denied(format!("user {uid} is not mapped to a workload: see `control_socket.workloads`"))
             })?;
             Ok((workload, SidecarCredential::User))
         }

@@ -20,10 +20,10 @@ pub(super) async fn send(inputs: &ControlContext, request: &ModuleRequest, chunk
     let digest =
         request.digest.as_slice().try_into().map_err(|_| Status::invalid_argument("a SHA-256 has 32 bytes"))?;
     let program = inputs.programs.get(&Digest(digest));
-    let program = program.ok_or_else(|| Status::not_found("this gateway does not have the program yet"))?;
+    let program = program.ok_or_else(|| Status::not_found("this gateway does not have the Wasm module yet"))?;
     for part in program.chunks(PART_LEN) {
         let part = ModulePart { content: part.to_vec() };
-        chunks.send(Ok(part)).await.map_err(|_| Status::cancelled("the sidecar is gone"))?;
+        chunks.send(Ok(part)).await.map_err(|_| Status::cancelled("the sidecar disconnected"))?;
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ async fn serve_stream(
     mut incoming: Streaming<Report>,
     outgoing: &InstructionSender,
 ) -> Result<(), Status> {
-    let gone = |_| Status::cancelled("the sidecar is gone");
+    let gone = |_| Status::cancelled("the sidecar disconnected");
     // The number of the last dry run, and the channel for its result.
     let (mut dry_run, mut waiting) = (0, None::<oneshot::Sender<DryRunResult>>);
     let (mut view, orders) = (inputs.view.clone(), inputs.live.orders());

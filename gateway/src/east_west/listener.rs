@@ -334,8 +334,8 @@ impl ListenerState {
             };
             let ended = tokio::select! {
                 relayed = relay(client, read, upstream, self.metrics()) => relayed.map(drop),
-                () = departed => Err(io::Error::other("the instance has left its service")),
-                () = self.retire_when_outdated(&service.name, selection, address) => Err(io::Error::other("the instance has lost its name or labels")),
+                () = departed => Err(io::Error::other("the instance was removed from its service")),
+                () = self.retire_when_outdated(&service.name, selection, address) => Err(io::Error::other("the instance no longer has the requested name or labels")),
             };
             if let Err(error) = ended {
                 tracing::debug!(service = %service.name, %peer, %address, %error, "a session ended");

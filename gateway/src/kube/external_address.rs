@@ -39,7 +39,7 @@ pub(super) async fn poll_external_hosts(client: Client, node: IpAddr, publish: w
             }
             Err(reason) => {
                 if last.is_new(&reason) {
-                    tracing::warn!(reason, "cannot find the address for other clusters");
+                    tracing::warn!(reason, "cannot determine the address to advertise to other clusters");
                 }
             }
         }
@@ -57,7 +57,7 @@ fn external_hosts(service: &Service, node: IpAddr) -> Result<Vec<HostPort>, Stri
     let spec = service.spec.as_ref();
     let port = spec.and_then(|spec| spec.ports.as_ref()?.first());
     let port = port.ok_or_else(|| format!("Service {SERVICE} has no port"))?;
-    let number = |port: i32| u16::try_from(port).map_err(|_| format!("Service {SERVICE} has a wrong port"));
+    let number = |port: i32| u16::try_from(port).map_err(|_| format!("Service {SERVICE} has an invalid port number"));
     if spec.is_some_and(|spec| spec.type_.as_deref() == Some("NodePort")) {
         let assigned = port.node_port.ok_or_else(|| format!("Service {SERVICE} has no node port yet"))?;
         return Ok(vec![SocketAddr::new(node, number(assigned)?).into()]);

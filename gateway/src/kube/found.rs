@@ -49,7 +49,7 @@ impl InPod {
         let root = match root_from_secret(self.secrets().get_opt(ROOT_SECRET).await?, config) {
             Ok(root) => root,
             Err(reason) => {
-                return Ok(Some(EnrollStep::Wait(format!("the founding waits for Secret {ROOT_SECRET}: {reason}"))));
+                return Ok(Some(EnrollStep::Wait(format!("founding is waiting for Secret {ROOT_SECRET}: {reason}"))));
             }
         };
         if known.is_none() {
@@ -73,15 +73,15 @@ fn root_from_secret(secret: Option<Secret>, config: &GatewayConfig) -> Result<Op
         return if pinned.is_empty() {
             Ok(None)
         } else {
-            Err("create it with the root CA of the declared credentials".to_owned())
+            Err("create the Secret with the root CA of the declared credentials".to_owned())
         };
     };
     let data = secret.data.unwrap_or_default();
-    let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("it needs root.crt and root.key")?;
+    let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("the Secret must contain root.crt and root.key")?;
     let root = RootAuthority::from_pem(config.federation.clone(), &certificate.0, &key.0, SystemTime::now());
     let root = root.map_err(|error| error.to_string())?;
     if !pinned.is_empty() && !pinned.contains(&root.digest()) {
-        return Err("the declared credentials were made for another root".to_owned());
+        return Err("the declared credentials were created for a different root CA".to_owned());
     }
     Ok(Some(root))
 }

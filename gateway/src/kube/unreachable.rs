@@ -126,7 +126,7 @@ impl InPod {
         let patch = json!({ "metadata": { "resourceVersion": pod.resource_version() }, "status": { "conditions": [condition] } });
         let pod = pod.name_any();
         match self.pods().patch_status(&pod, &PatchParams::default(), &Patch::Strategic(patch)).await {
-            Ok(_) => tracing::warn!(pod, "took a gateway out of the cluster's Services: its node does not answer"),
+            Ok(_) => tracing::warn!(pod, "took a gateway out of the cluster's Services, because its node does not answer"),
             Err(error) => {
                 tracing::warn!(pod, %error, "cannot take an unreachable gateway out of the cluster's Services")
             }

@@ -116,7 +116,7 @@ async fn read_credentials(file: &Path) -> io::Result<String> {
     let read = async { tokio::fs::File::open(file).await?.take(CREDENTIALS_LEN_MAX).read_to_string(&mut text).await };
     read.await.map_err(|error| io::Error::other(format!("cannot read {}: {error}", file.display())))?;
     let login = text.trim_start_matches('\u{feff}').lines().next().filter(|line| line.contains(':'));
-    let login = login.ok_or_else(|| io::Error::other(format!("write USER:PASSWORD into {}", file.display())))?;
+    let login = login.ok_or_else(|| io::Error::other(format!("{} must contain USER:PASSWORD", file.display())))?;
     Ok(format!("Basic {}", BASE64.encode(login.as_bytes())))
 }
 
@@ -167,6 +167,6 @@ mod tests {
         }
         std::fs::write(&file, "hunter2").expect("written");
         let refused = read_credentials(file.path()).await.expect_err("no user").to_string();
-        assert!(refused.starts_with("write USER:PASSWORD") && !refused.contains("hunter2"), "{refused}");
+        assert!(refused.ends_with("must contain USER:PASSWORD") && !refused.contains("hunter2"), "{refused}");
     }
 }

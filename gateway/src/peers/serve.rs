@@ -72,7 +72,7 @@ impl HealthService {
         }
         match &caller.id().principal {
             Principal::Gateway(gateway) => Ok((caller.cluster().clone(), gateway.clone())),
-            Principal::Workload(_) => Err(Status::permission_denied("only gateways get health reports")),
+            Principal::Workload(_) => Err(Status::permission_denied("only gateways may request health reports")),
         }
     }
 

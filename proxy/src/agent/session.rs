@@ -81,7 +81,7 @@ pub(super) async fn run(
         let mut incoming = client.attach(ReceiverStream::new(messages)).await?.into_inner();
         match next_message(&mut incoming).await?.message {
             Some(from_gateway::Message::Welcome(welcome)) => Ok((incoming, welcome)),
-            _ => Err(AgentSessionError::Unexpected("a message before its greeting")),
+            _ => Err(AgentSessionError::Unexpected("another message before Welcome")),
         }
     };
     let timeout = AgentSessionError::Timeout { what: "greeting", after: GREETING_WITHIN };
@@ -233,7 +233,7 @@ impl AgentSession<'_> {
             // A pending certificate request makes a new one unnecessary: the current authority will sign it.
             Some(from_gateway::Message::Renew(_)) if self.requested.is_none() => self.request_certificate()?,
             Some(from_gateway::Message::Renew(_)) => {}
-            Some(from_gateway::Message::Welcome(_)) => return Err(AgentSessionError::Unexpected("a second greeting")),
+            Some(from_gateway::Message::Welcome(_)) => return Err(AgentSessionError::Unexpected("a second Welcome")),
             None => return Err(AgentSessionError::Unexpected("a message of an unknown kind")),
         }
         self.agent.on_message();

@@ -95,7 +95,7 @@ pub(super) fn absolute(text: &str) -> Result<PathBuf, String> {
         return Err("set an absolute path: others are told it too".to_owned());
     }
     if text.len() > SOCKET_PATH_BYTES_MAX {
-        return Err(format!("a socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes"));
+        return Err(format!("a socket's path must be at most {SOCKET_PATH_BYTES_MAX} bytes"));
     }
     Ok(socket)
 }

@@ -142,7 +142,10 @@ fn config_errors_name_file_line_and_field() {
         (with("metric:"), "sidecar.yaml:3: `metric` is not a field"),
         ("isthmus1.AAAA".to_owned(), "sidecar.yaml:1: expected fields in here"),
         (with("inbound: 10.0.7.21"), "sidecar.yaml:3: `inbound`: invalid socket address"),
-        (with("outbound_sources: [10.0.0.0/8, localhost]"), "sidecar.yaml:3: `outbound_sources`: write networks"),
+        (
+            with("outbound_sources: [10.0.0.0/8, localhost]"),
+            "sidecar.yaml:3: `outbound_sources`: expected an IP address",
+        ),
         (with("drain_seconds: 601"), "sidecar.yaml:3: `drain_seconds`: write a number of seconds, at most 600"),
         (with("log: loud,=x"), "sidecar.yaml:3: `log`: use error"),
         (with("inbound_mode: open"), "sidecar.yaml:3: `inbound_mode`: write strict or permissive"),

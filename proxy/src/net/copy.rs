@@ -102,7 +102,7 @@ pub(crate) async fn copy(
     let cut = async { if let Some(cut) = abort { cut.await } else { pending().await } };
     let is_idle = tokio::select! {
         biased;
-        () = cut => return Err(io::Error::other("the instance has left its service")),
+        () = cut => return Err(io::Error::other("the instance was removed from its service")),
         copied = copying => copied.map(|()| false)?,
         () = stuck => false,
         () = silent => true,

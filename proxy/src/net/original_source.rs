@@ -129,7 +129,7 @@ impl OriginalSourceConnector {
         }
         let last = self.0.lock().replace((Instant::now(), is_in_force));
         if !is_in_force && last.is_some_and(|(_, was_in_force)| was_in_force) {
-            tracing::warn!("the nftables rules of `redirect` are gone: the application cannot see caller addresses");
+            tracing::warn!("the nftables rules of `redirect` are gone, so the application cannot see caller addresses");
         }
         is_in_force
     }

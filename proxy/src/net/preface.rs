@@ -40,7 +40,7 @@ pub enum OpeningError {
     #[error("the connection closed before its first byte")]
     Nothing,
     /// The connection closed in the middle of the PROXY header or ClientHello.
-    #[error("the connection closed within its PROXY header or ClientHello")]
+    #[error("the connection closed in the middle of its PROXY header or ClientHello")]
     Closed,
     /// The ClientHello is complete, but has no server name.
     #[error("the ClientHello names no server")]

@@ -116,7 +116,7 @@ pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
             ),
             Ok(false) if !had_rules && quiet_until.take_if(|until| *until < Instant::now()).is_some() => {
                 tracing::warn!(
-                    "this sidecar is strict, but finds no rules of `redirect --port`: clients can bypass it"
+                    "clients can bypass this strict sidecar, because it finds no rules from `redirect --port`"
                 );
             }
             Ok(false) | Err(_) => {}

@@ -304,7 +304,7 @@ async fn resolver_failure(service: &str) -> String {
     match timeout(DNS_TIMEOUT, lookup_host((service.host(), 0))).await {
         Ok(Ok(_)) => String::new(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("its resolver does not answer within {DNS_TIMEOUT:?}"),
+        Err(_) => format!("the system's DNS resolver did not answer within {DNS_TIMEOUT:?}"),
     }
 }
 

@@ -189,7 +189,7 @@ impl ExtProcStream {
             if let Some(message) = grpc::next_message(&mut self.input, ANSWER_MAX)? {
                 break message;
             }
-            let frame = self.body.frame().await.ok_or("it ended the stream")??;
+            let frame = self.body.frame().await.ok_or("the processor ended the stream")??;
             match frame.into_data() {
                 Ok(data) => self.input.extend_from_slice(&data),
                 Err(last) => return self.handle_trailers(&last.into_trailers().unwrap_or_default()),
@@ -213,7 +213,7 @@ impl ExtProcStream {
         if self.is_over {
             return Ok(ExtProcResponse::Change(CommonResponse::default()));
         }
-        Err(ExtProcError::Failed(format!("it ended the stream with the gRPC status {status:?}")))
+        Err(ExtProcError::Failed(format!("the processor ended the stream with gRPC status {status:?}")))
     }
 
     async fn process_request(

@@ -194,7 +194,7 @@ fn service_name(host: &str, port: u16) -> ServiceName {
 
 pub(super) fn host_denied_error(host: &str) -> Error {
     Error::denied(format!(
-        "{host:?} is neither a federation service, whose names end in .svc.clusterset.local, nor a host that may be called from here"
+        "{host:?} is neither a federation service (*.svc.clusterset.local) nor an allowed external host"
     ))
 }
 

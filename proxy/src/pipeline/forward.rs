@@ -160,7 +160,7 @@ async fn send_with_retries(
                 other.failed_step = failure.cause;
                 outgoing.note_failure(0, &failure.reason);
                 if outgoing.body.has_client_failed() {
-                    return Err(Error::bad_request(format!("the request broke off: {}", failure.reason)));
+                    return Err(Error::bad_request(format!("cannot read the request body: {}", failure.reason)));
                 }
                 attempts.record_failure(&pick, failure);
                 if outgoing.is_overdue() {
@@ -265,7 +265,7 @@ pub(super) async fn to_application(
                 strip_response(&mut response);
                 return Ok(response);
             }
-            Err(_) if body.has_client_failed() => return Err(Error::bad_request("the request broke off")),
+            Err(_) if body.has_client_failed() => return Err(Error::bad_request("cannot read the request body")),
             Err(error @ AppError::Response(_, status, _)) => {
                 return Err(Error { delivery: DeliveryStatus::InPlace, ..Error::new(status, error.to_string()) });
             }

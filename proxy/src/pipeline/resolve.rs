@@ -180,7 +180,7 @@ fn unknown_host_reason(view: &View, host: &str) -> String {
     match (name, cluster) {
         (Some(name), _) if view.unimported.contains_key(&name) => {
             format!(
-                "{host:?} is exported, but this cluster lacks its namespace: kubectl create namespace {}",
+                "{host:?} is exported, but this cluster lacks its namespace: run kubectl create namespace {}",
                 name.namespace
             )
         }

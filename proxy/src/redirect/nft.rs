@@ -85,7 +85,7 @@ impl NftProcess {
 
     /// Fails if the process has ended.
     pub(super) fn ensure_running(&mut self) -> anyhow::Result<()> {
-        ensure!(self.nft.try_wait()?.is_none(), "nft has ended, and its rules are gone; run this command again");
+        ensure!(self.nft.try_wait()?.is_none(), "nft has exited, so its rules are gone; run this command again");
         Ok(())
     }
 }

@@ -73,7 +73,7 @@ pub enum DialError {
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
     /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next hop.
-    #[error("no session with {0}: the connection was closed during the handshake; check the path behind that address")]
+    #[error("no session with {0}: the connection was closed during the handshake; if that address is a proxy, check its next hop")]
     Closed(SocketAddr),
     /// The dial timed out. Holds the address, the elapsed seconds, and a text that says how far the dial got.
     #[error("no session with {0} within {1} s: {2}")]
@@ -82,10 +82,10 @@ pub enum DialError {
     #[error("an instance behind {0} does not answer the handshake")]
     InstanceTimedOut(SocketAddr),
     /// The peer's identity is not authorized to serve the service.
-    #[error("{0} is not among the identities that may answer for the service")]
+    #[error("the identity of the peer at {0} is not authorized to serve the service")]
     Identity(SocketAddr),
     /// The pool is full of busy sessions.
-    #[error("{DESTINATIONS_MAX} destinations have sessions in use, which is the limit")]
+    #[error("the session pool is full: {DESTINATIONS_MAX} destinations have sessions in use")]
     PoolFull,
     /// The process is ending.
     #[error("the dial was abandoned")]

@@ -296,7 +296,7 @@ impl PluginVm {
         let engine = Engine::new(&config)?;
         let module = Module::new(&engine, module)?;
         if !VERSIONS.iter().any(|version| module.get_export(version).is_some()) {
-            bail!("it is not a plug-in for proxy-wasm 0.2: it exports none of {}", VERSIONS.join(", "));
+            bail!("the module is not a plug-in for proxy-wasm 0.2, because it exports none of {}", VERSIONS.join(", "));
         }
         let mut linker = linker(&engine)?;
         // Language runtimes import many functions that are never called.

@@ -125,7 +125,7 @@ async fn sidecars_and_gateways_call_istio_with_its_certificates() {
 
     // The server must be the workload that the endpoint names.
     east.write("details.yaml", &details.replace("service-account: details", "service-account: ledger"));
-    let refused = "the peer is shop/details, and shop/ledger was called";
+    let refused = "the peer is shop/details, but shop/ledger was expected";
     until("another workload", &["503", refused], async || call(near.outbound()).await).await;
 
     // A new root brings a new certificate.

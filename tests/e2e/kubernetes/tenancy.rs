@@ -80,7 +80,7 @@ async fn invalid_or_forbidden_gateway_parameters_fail_only_that_gateway() {
         ("a", "metadata: {annotations: {example.com/public: true}}", "in quotes"),
         ("b", "metadata: {annotations: {example.org/public: a}}", "ingress_team_fields"),
         ("c", "spec: {loadBalancerIP: 192.0.2.7}", "ingress_team_fields"),
-        ("d", "metadata: {annotations: {example.com/a b: a}}", "its Service is refused"),
+        ("d", "metadata: {annotations: {example.com/a b: a}}", "refused its Service"),
         ("e", "{metadata: {annotations: {example.com/team: e}}, spec: {type: ClusterIP}}", "Programmed"),
     ];
     let objects = cases.map(|(name, service, _)| gateway(name, service)).concat();

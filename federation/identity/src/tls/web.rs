@@ -19,7 +19,7 @@ pub enum ServerTlsError {
     #[error("no certificate authority is known for the application, which speaks TLS: see `isthmus problem list`")]
     NoRoots,
     /// The name is neither a DNS name nor an IP address.
-    #[error("{0:?} is not a name that a certificate can be for")]
+    #[error("{0:?} is not a valid TLS server name: it must be a DNS name or an IP address")]
     Name(String),
 }
 

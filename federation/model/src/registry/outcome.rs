@@ -89,7 +89,7 @@ pub enum Refusal {
     #[error("a token with this id exists already with other content")]
     TokenConflict,
     /// Not an address at which other machines reach a gateway.
-    #[error("{address} is not an address at which other clusters reach a gateway: check `address` and `advertise`")]
+    #[error("{address} cannot be dialed by other clusters: check `address` and `advertise`")]
     BadAddress {
         /// The address.
         address: SocketAddr,
@@ -109,7 +109,7 @@ pub enum Refusal {
     },
     /// A running gateway has the newcomer's name.
     #[error(
-        "cluster {cluster} has a running gateway named {gateway}: give this one another name with `gateway` in its configuration, or replace the other one with a token of `isthmus token create --cluster {cluster} --replace`"
+        "cluster {cluster} already has a running gateway named {gateway}: give this one another name with `gateway` in its configuration, or replace the other one with a token from `isthmus token create --cluster {cluster} --replace`"
     )]
     NameInUse {
         /// The cluster.
@@ -136,14 +136,14 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// A credential or a gateway of a fenced cluster asks to be admitted.
-    #[error("cluster {cluster} is fenced: lift the fence, or let it join with a token of `isthmus token create`")]
+    #[error("cluster {cluster} is fenced: lift the fence, or let it join with a token from `isthmus token create`")]
     Fenced {
         /// The cluster.
         cluster: ClusterName,
     },
     /// The federation has no such gateway, or has replaced it.
     #[error(
-        "gateway {node} is not a member: it was removed or replaced, left or was fenced; join again with a new token"
+        "gateway {node} is not a member: it has left, or was removed, replaced or fenced; join again with a new token"
     )]
     NodeUnknown {
         /// The gateway's node id.
@@ -165,7 +165,7 @@ pub enum Refusal {
     },
     /// No remaining gateway could decrypt the root's key.
     #[error(
-        "cluster {cluster} is the last that keeps the root's key: make another cluster a keeper first (`isthmus ca show`, `isthmus cluster set-role NAME keeper`)"
+        "cluster {cluster} is the last keeper of the root's key: make another cluster a keeper first (`isthmus ca show`, `isthmus cluster set-role NAME keeper`)"
     )]
     LastKeeper {
         /// The last keeper.
@@ -262,14 +262,14 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// A cluster would be left without a gateway.
-    #[error("cluster {cluster} has no other gateway: remove it with `isthmus cluster leave {cluster} --now`")]
+    #[error("cluster {cluster} has no other gateway: remove the cluster with `isthmus cluster leave {cluster} --now`")]
     LastGateway {
         /// The cluster.
         cluster: ClusterName,
     },
     /// A gateway that requests readmission did not sign with its newest recorded key.
     #[error(
-        "the registry has another key for this gateway: its data directory is an old copy, or was copied; join again with a new token"
+        "the registry has a different key for this gateway, because the gateway's data directory is an old copy or was cloned: join again with a new token"
     )]
     KeyOutdated,
     /// A gateway requests readmission later than the leader's `join.return_within` allows.

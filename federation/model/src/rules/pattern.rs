@@ -117,7 +117,7 @@ impl Pattern {
         let allowed = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
         match &pattern {
             Self::Exact(part) | Self::Prefix(part) | Self::Suffix(part) if !part.bytes().all(allowed) => {
-                Err(PatternError::new(text, "is not a method: they are in upper case"))
+                Err(PatternError::new(text, "is not a method: HTTP methods must be in upper case"))
             }
             _ => Ok(pattern),
         }

@@ -53,5 +53,5 @@ async fn a_contact_that_hangs_up_is_not_said_to_be_out_of_reach_only() {
 #[tokio::test]
 async fn a_token_for_another_cluster_may_be_a_workload_token() {
     let message = refusal(&token("us-east", ([127, 0, 0, 1], 1).into())).await;
-    assert!(message.contains("check `cluster`, and that it is not a workload token"), "{message}");
+    assert!(message.contains("check `cluster`. A gateway cannot join with a workload token"), "{message}");
 }

@@ -110,7 +110,7 @@ async fn describe_remaining_calls(asker: &Asker, plan: &EvacuationPlan, changed_
         Err(error) => format!("is set to 100 % evacuated, but its traffic report cannot be read: {error}"),
         Ok((Some(arrivals), _)) => format!("is set to 100 % evacuated, but {arrivals}"),
         Ok((None, silent)) if silent.is_empty() => {
-            "is 100 % evacuated: no call of its exports was reported for the last 10 s.".to_owned()
+            "is 100 % evacuated: no calls to its exports were reported in the last 10 s.".to_owned()
         }
         Ok((None, silent)) => format!("is 100 % evacuated, unless it gets calls that only {silent} could report."),
     }
@@ -167,7 +167,7 @@ async fn watch_errors(
             return Err(format!("at {percent} %, {reason}"));
         }
         if began.elapsed() >= args.interval {
-            let now = now.map_err(|error| format!("at {percent} %, the errors cannot be read: {error}"))?;
+            let now = now.map_err(|error| format!("at {percent} %, the error rate cannot be read: {error}"))?;
             notify(format_args!("set to {percent:>3} % evacuated: {}", now.summary(&args.cluster)));
             return Ok(());
         }

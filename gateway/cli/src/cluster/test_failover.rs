@@ -78,7 +78,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     asker.print(json!(report), |report| describe(report, &status.cluster))?;
     match report.trials.iter().filter(|trial| !trial.explanation.works).count() {
         0 if args.strict && (report.trials.is_empty() || !report.not_tried.is_empty()) => Err(CliError::Failed(
-            "the test is not complete: --strict needs at least one call, and all calls tried".to_owned(),
+            "the test is not complete: with --strict, there must be at least one call, and none may be skipped".to_owned(),
         )),
         0 => Ok(()),
         failed => Err(CliError::Failed(format!("{failed} of {} calls would fail", report.trials.len()))),

@@ -45,7 +45,7 @@ pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliEr
         }
         if is_late {
             return Err(CliError::Failed(format!(
-                "the gateways are not ready in time. See `kubectl -n {NAMESPACE} describe pod` and `kubectl -n {NAMESPACE} logs -l {GATEWAY_PODS}`"
+                "the gateways did not become ready in time. See `kubectl -n {NAMESPACE} describe pod` and `kubectl -n {NAMESPACE} logs -l {GATEWAY_PODS}`"
             )));
         }
         sleep(LOOK_INTERVAL).await;

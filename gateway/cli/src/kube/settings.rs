@@ -206,7 +206,7 @@ impl ValueOverrides {
         }
         let credentials = values.config.get("east_west").and_then(|settings| settings["proxy_credentials"].as_str());
         if values.east_west.proxy_secret.is_empty() == (credentials == Some(PROXY_CREDENTIALS)) {
-            let why = "eastWest.proxySecret and config.east_west.proxy_credentials belong together";
+            let why = "eastWest.proxySecret and config.east_west.proxy_credentials must be set together";
             return Err(CliError::Usage(format!("{why}: name the Secret, and set the file to {PROXY_CREDENTIALS}")));
         }
         serde_json::to_value(values).map_err(|error| bad("values", &error))
@@ -294,7 +294,7 @@ mod tests {
             ("config.dns.upstream=1", "dns.upstream"),
             ("config.cluster=null", "cluster"),
             ("eastWest.port=0", "nonzero"),
-            ("eastWest.proxySecret=login", "belong together"),
+            ("eastWest.proxySecret=login", "must be set together"),
         ] {
             let error = settings(&[assignment]).checked().expect_err(assignment).to_string();
             assert!(error.contains(named), "{error}");

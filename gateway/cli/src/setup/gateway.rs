@@ -239,7 +239,7 @@ fn membership(args: &Args, token: Option<&BearerToken>) -> Result<(FederationDom
     let cluster =
         args.cluster.clone().or_else(|| token.and_then(|token| token.cluster.clone())).or_else(|| setting("cluster"));
     let missing =
-        |flag: &str| CliError::Usage(format!("{flag} is missing: give it, or --join with a token that names it"));
+        |flag: &str| CliError::Usage(format!("{flag} is missing: pass it, or use --join with a token that contains the name"));
     Ok((federation.ok_or_else(|| missing("--federation"))?, cluster.ok_or_else(|| missing("--cluster"))?))
 }
 

@@ -84,7 +84,7 @@ fn expand(
     for root in rules {
         match root.delegate.as_deref().map(|name| (name, rules_of(name))) {
             None => resolved.push(root.clone()),
-            Some((_, Err(reason))) => drop(reasons.insert(format!("delegate: the rule is skipped: {reason}"))),
+            Some((_, Err(reason))) => drop(reasons.insert(format!("delegate: the rule is skipped, because {reason}"))),
             Some((name, Ok(inner))) => {
                 for (number, rule) in inner.iter().enumerate() {
                     match merged(root, rule).filter(|rule| rule.delegate.is_none()) {

@@ -49,7 +49,7 @@ fn error_in_short_form_service_is_reported_with_its_line() {
         ("service: shop/db\nport: \"8008\"\ninstances: []\nsidecar: maybe\n", 4, "sidecar: invalid type"),
         ("service: shop/db\nport: 80\ninstances: []\nhealth:\n  port: \"81\"\n", 4, "has no port 81"),
         ("service: shop/db\nport: 80\ninstances: []\nhealth:\n  pth: /\n", 4, "write a path"),
-        ("service: shop/db\nport: 80\ninstances: []\nexport_to: [a, B!]\n", 4, "admits no cluster"),
+        ("service: shop/db\nport: 80\ninstances: []\nexport_to: [a, B!]\n", 4, "matches no cluster"),
         ("service: shop/reviews\ninstances: [10.0.0.1]\n", 1, "write `port: 9080`"),
         ("service: Shop/reviews\nport: 80\ninstances: [10.0.0.1]\n", 1, "write namespace/name"),
         ("service: shop/reviews\nport: 80\ninstances:\n- 10.0.0.300\n", 4, "is not an IP address"),

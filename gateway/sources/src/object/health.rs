@@ -49,7 +49,7 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     };
     let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     if let Some(path) = written.path.as_ref().filter(|path| !is_path(path)) {
-        return Err(wrong(format!("{path:?} is not a path: it starts with / and has no spaces")));
+        return Err(wrong(format!("{path:?} is not a path: it must start with / and be ASCII without spaces")));
     }
     if let Some(port) = written.port.filter(|port| !ports.iter().any(|known| known.port == *port)) {
         return Err(wrong(format!("the service has no port {port}")));

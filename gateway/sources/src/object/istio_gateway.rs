@@ -192,8 +192,8 @@ fn listener(server: &ServerSpec, host: &str, own: &Label) -> IngressListener {
     };
     let parsed = (host != "*").then(|| host.parse()).transpose();
     let served = match server.port.number {
-        _ if parsed.is_err() => Err(format!("{host:?} is not the name of a host")),
-        _ if only.is_err() => Err(format!("{namespace:?} is not the name of a namespace")),
+        _ if parsed.is_err() => Err(format!("{host:?} is not a valid host name")),
+        _ if only.is_err() => Err(format!("{namespace:?} is not a valid namespace name")),
         0 => Err("port.number: 0 is not a port".to_owned()),
         _ => tls.served(&server.port.protocol),
     };

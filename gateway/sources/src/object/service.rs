@@ -142,7 +142,7 @@ fn non_tcp_port(
         _ => None,
     };
     let name = name.map(|name| label("spec.ports.name", name)).transpose()?;
-    warnings.push(FieldError::about(protocol, format!("port {port}/{protocol} is left out: only TCP is carried")));
+    warnings.push(FieldError::about(protocol, format!("port {port}/{protocol} is left out: only TCP is proxied")));
     Ok(transport.map(|transport| OtherPort { name, port, transport }))
 }
 

@@ -223,7 +223,7 @@ fn port(spec: &PortSpec, warnings: &mut Vec<FieldError>) -> Result<Option<Extern
         "HTTP2" | "GRPC" => AppProtocol::Http2,
         "" | "HTTPS" | "HTTP_PROXY" | "TLS" | "TCP" | "MONGO" | "MYSQL" | "REDIS" => AppProtocol::Tcp,
         "UDP" => {
-            warnings.push(FieldError::about(written, format!("port {number}/UDP is left out: only TCP is carried")));
+            warnings.push(FieldError::about(written, format!("port {number}/UDP is left out: only TCP is proxied")));
             return Ok(None);
         }
         _ => {

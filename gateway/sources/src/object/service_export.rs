@@ -108,7 +108,7 @@ fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
     for entry in entries.by_ref().take(EXPORT_TO_MAX) {
         match entry.parse() {
             Ok(pattern) => drop(list.0.insert(pattern)),
-            Err(_) => warn(format!("{entry:?} admits no cluster: write a name, or a prefix such as shop-*")),
+            Err(_) => warn(format!("{entry:?} matches no cluster: write a cluster name, or a prefix such as shop-*")),
         }
     }
     if entries.next().is_some() {

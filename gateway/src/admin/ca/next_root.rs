@@ -26,7 +26,7 @@ fn conflict(why: impl fmt::Display) -> AdminError {
 
 impl GatewaySnapshot {
     fn federation(&self) -> Result<&Federation, AdminError> {
-        let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
+        let message = "this gateway has not received the registry yet: see `isthmus status` for the registry";
         self.registry.federation().ok_or_else(|| AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 

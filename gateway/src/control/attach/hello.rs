@@ -60,7 +60,7 @@ async fn by_service_account(
     })?;
     if !source_matches_claim(source, claimed) {
         return Err(Status::permission_denied(format!(
-            "the pod at {claimed} connects from {source:?}: is its traffic rewritten?"
+            "the pod at {claimed} connects from {source:?}: check for source NAT between the pod and the gateway"
         )));
     }
     match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {

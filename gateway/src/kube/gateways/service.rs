@@ -230,7 +230,7 @@ impl InPod {
                 (Ok(()), _) => continue,
                 (Err(ServiceWriteError::Parameters(reason)), _) => StatusReason::new(INVALID_PARAMETERS, reason),
                 (Err(ServiceWriteError::Api(Error::Api(answer))), Some(_)) => {
-                    StatusReason::new("Invalid", format!("its Service is refused: {}", answer.message))
+                    StatusReason::new("Invalid", format!("the API server refused its Service: {}", answer.message))
                 }
                 (Err(ServiceWriteError::Api(error @ Error::Api(_))), None) => {
                     tracing::warn!(error = cause(error), "cannot write the Service that Gateways share");

@@ -325,7 +325,7 @@ fn add_service(
         Ok(None) => return,
         Err(NoPorts) => {
             let reason = if imported.ports.is_empty() { "NoTcpPorts" } else { "PortsExhausted" };
-            let status = import_status(offers, Err((reason, "the service has no address: only TCP ports have one")));
+            let status = import_status(offers, Err((reason, "the service has no address, because it has no TCP port or the gateway has no free port for it")));
             return add_import(objects, name, service_import(name, imported, &[], &[]), status);
         }
     };

@@ -23,7 +23,7 @@ pub(crate) enum NotFound {
     )]
     Service(ServiceName),
     /// The service is exported, and the cluster lacks its namespace.
-    #[error("{0} is exported, but this cluster lacks its namespace: kubectl create namespace {namespace}", namespace = .0.namespace)]
+    #[error("{0} is exported, but this cluster lacks its namespace: run kubectl create namespace {namespace}", namespace = .0.namespace)]
     Namespace(ServiceName),
     /// The service does not have the port.
     #[error("{service} has no port {port}; it has {ports}")]

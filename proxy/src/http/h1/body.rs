@@ -69,7 +69,7 @@ impl Coding {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Http1SendError {
     /// The body's source failed.
-    #[error("the body's sender broke off: {0}")]
+    #[error("cannot read the body from its sender: {0}")]
     Source(BodyError),
     #[error("the body has at least {0} bytes more than its Content-Length announces")]
     TooLong(u64),

@@ -36,7 +36,7 @@ pub enum Http1RequestError {
     #[error("it speaks only HTTP/2: name its port grpc or http2")]
     Http2,
     /// The request's body failed.
-    #[error("the request broke off: {0}")]
+    #[error("cannot read the request body: {0}")]
     Source(BodyError),
 }
 

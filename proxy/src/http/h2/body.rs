@@ -67,7 +67,7 @@ impl Http2BodyReader {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Http2SendError {
     /// The body's source failed.
-    #[error("the body's sender broke off: {0}")]
+    #[error("cannot read the body from its sender: {0}")]
     Source(BodyError),
     #[error(transparent)]
     Stream(#[from] h2::Error),

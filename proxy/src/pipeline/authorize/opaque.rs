@@ -65,7 +65,7 @@ impl Connection {
             return Ok(());
         }
         Err(self.refuse_opaque(format!(
-            "the client speaks TLS, and routes, token rules or plug-ins apply to the requests of port {port}"
+            "cannot pass the client's TLS through, because routes, JWT rules or plug-ins must inspect requests on port {port}"
         )))
     }
 
@@ -110,7 +110,7 @@ pub(super) fn check_bytes(
             })
         }
         AppProtocol::Http | AppProtocol::Http2 => {
-            Err(Error::denied(format!("port {port} of {service} speaks HTTP: it takes requests, and no CONNECT")))
+            Err(Error::denied(format!("port {port} of {service} speaks HTTP, so it does not accept CONNECT")))
         }
     }
 }

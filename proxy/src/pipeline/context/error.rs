@@ -120,6 +120,6 @@ impl From<BodyError> for Error {
             BodyError::Idle => StatusCode::REQUEST_TIMEOUT,
             BodyError::Broken(_) => StatusCode::BAD_REQUEST,
         };
-        Self::new(status, format!("the request broke off: {error}"))
+        Self::new(status, format!("cannot read the request body: {error}"))
     }
 }

@@ -32,7 +32,7 @@ pub enum RejoinMode {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeConflict {
     /// No recorded takeover links the two registries.
-    #[error("no takeover links the two registries: stop the gateway, and run `isthmus registry discard`")]
+    #[error("the registries cannot be merged, because no takeover links them: stop the gateway, and run `isthmus registry discard`")]
     Unrelated,
     /// The gateway is not in the new registry, and cannot be carried over.
     #[error("the gateway is not a member of the other registry: let it join again, with an empty data directory")]
@@ -48,7 +48,7 @@ pub enum MergeConflict {
     NotEntitled(ClusterName),
     /// The gateway's cluster is not trusted to report restrictions on other clusters. Holds their number.
     #[error(
-        "this gateway's registry has {0} restrictions that the new registry lacks and accepts only from a keeper or an administrator: wait for such a cluster to rejoin, or restore this cluster's role in the new registry if it was one"
+        "this gateway's registry has {0} restrictions (such as fences or revoked rights) that the new registry lacks. Only a keeper or an administrator may merge them: wait for one to rejoin or, if this cluster had such a role, restore it in the new registry"
     )]
     Unconfirmed(usize),
 }

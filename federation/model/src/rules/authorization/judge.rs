@@ -128,10 +128,10 @@ pub enum AuthzDenial {
     #[error("{}", denied_by(.0))]
     Denied(NamespacedName),
     /// There are `ALLOW` policies, and none matched.
-    #[error("no authorization policy there allows it")]
+    #[error("no authorization policy at the destination allows the call")]
     NotAllowed,
     /// Policies compare paths, and the path is malformed or ambiguous.
-    #[error("authorization policies there are about paths: {0}")]
+    #[error("the destination's authorization policies cannot evaluate the request's path: {0}")]
     Path(#[from] PathError),
 }
 

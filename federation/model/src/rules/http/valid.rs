@@ -40,13 +40,13 @@ pub enum Invalid {
     #[error("the method must be one of {}", METHODS.join(", "))]
     Method,
     /// An invalid header name.
-    #[error("the value is not the name of a header")]
+    #[error("the value is not a valid header name")]
     HeaderName,
     /// A header that frames messages, or whose value data planes guarantee.
     #[error("this header cannot be written by a route")]
     NotWritable,
     /// A value with characters that would terminate its header field.
-    #[error("the value has control characters")]
+    #[error("the value must not contain control characters")]
     Control,
     /// Not a host name.
     #[error("the value is not a host name")]
@@ -61,7 +61,7 @@ pub enum Invalid {
     #[error("a status code to retry on must be 400 to 599")]
     Failure,
     /// Too many retries.
-    #[error("the number of retries is more than {}", RETRIES_MAX)]
+    #[error("the number of retries must be at most {}", RETRIES_MAX)]
     Retries,
     /// Not a regular expression.
     #[error(transparent)]
@@ -73,10 +73,10 @@ pub enum Invalid {
     #[error("the port must be a number from 1 to 65535")]
     Port,
     /// A weight above the maximum.
-    #[error("the weight is more than {}", WEIGHT_MAX)]
+    #[error("the weight must be at most {}", WEIGHT_MAX)]
     Weight,
     /// A timeout above the maximum.
-    #[error("the duration is more than 24 hours")]
+    #[error("the duration must be at most 24 hours")]
     Timeout,
 }
 

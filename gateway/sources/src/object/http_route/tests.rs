@@ -90,7 +90,7 @@ fn what_is_not_understood_refuses_the_route() {
         (rule(json!({"matches": [{"path": {"value": "/a/../b"}}]})), "write \"/b\""),
         (rule(json!({"matches": [{"path": {"value": "a"}}]})), "does not begin with a slash"),
         (rule(json!({"matches": [{"method": "get"}]})), "must be one of GET"),
-        (rule(json!({"matches": [{"headers": [{"name": "a b", "value": "1"}]}]})), "not the name of a header"),
+        (rule(json!({"matches": [{"headers": [{"name": "a b", "value": "1"}]}]})), "not a valid header name"),
         (
             rule(json!({"matches": [{"queryParams": [{"type": "Prefix", "name": "a", "value": "1"}]}]})),
             "use Exact or RegularExpression",
