@@ -133,7 +133,8 @@ impl Responder {
     ) -> Option<(DnsResponse, QueryOutcome)> {
         let view = self.view.borrow().clone();
         let has_namespace = |namespace: &str| self.namespaces.contains(&view, namespace);
-        // The serial only has to change with the data; its low 32 bits do (RFC 1982).
+        // Truncating the generation to 32 bits is safe: the SOA serial only has to change with the data, and may wrap
+        // (RFC 1982).
         let serial = view.generation as u32;
         let authoritative = |code, sections| DnsResponse { code, authoritative: true, sections };
         Some(match answer(&view, has_namespace, name, kind) {

@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use crate::answer::instance_host;
 
-/// How long a name is remembered: longer than the `serve_stale` that gateways configure.
+/// How long a withdrawn name is remembered. It exceeds the `serve_stale` period that gateways configure in CoreDNS.
 const RETENTION: Duration = Duration::from_secs(3_600);
-/// The most names that are remembered. At the limit, all names count as withdrawn.
+/// The maximum number of remembered names. At the limit, every name is treated as recently withdrawn.
 const NAMES_MAX: usize = 20_000;
 
 /// The host names that were withdrawn within [`RETENTION`].

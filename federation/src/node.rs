@@ -126,7 +126,8 @@ impl Handle {
         takeover::plan(&self.0, despite_quorum).await
     }
 
-    /// Takes the registry over, with the signature of an offline root or with the key that this gateway keeps.
+    /// Performs a registry takeover. It is either signed offline with the root key, or signed here with this gateway's
+    /// copy of that key.
     ///
     /// # Errors
     /// [`TakeoverError`].

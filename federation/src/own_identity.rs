@@ -97,8 +97,8 @@ impl OwnIdentity {
         self.standing.subscribe()
     }
 
-    /// Whether the registry has lacked this gateway's key for [`CATCH_UP`]. The registry was then restored from a
-    /// backup that is older than the key, and other gateways would refuse this one's signatures.
+    /// Whether this gateway's key has been missing from the registry for [`CATCH_UP`]. That means the registry was
+    /// restored from a backup older than the key, and other gateways would reject this gateway's signatures.
     fn is_unknown(&mut self, node: &NodeRecord) -> bool {
         let own = self.live.key().map(|key| key.digest());
         if node.issued.iter().any(|issued| Some(issued.gateway_key) == own) {
@@ -108,8 +108,8 @@ impl OwnIdentity {
         self.key_missing_since.get_or_insert_with(Instant::now).elapsed() >= CATCH_UP
     }
 
-    /// Whether renewal is due: two thirds of the certificates' lifetime have passed, the clock was set back
-    /// to before it, or the signing root has changed.
+    /// Whether renewal is due: two thirds of the certificates' lifetime have passed, the clock was set back to before
+    /// their validity period, or the signing root has changed.
     fn is_due(&self, node: &NodeRecord, issuer: &Digest, now: SystemTime) -> bool {
         let (not_before, not_after) = self.lifetime;
         let life = not_after.duration_since(not_before).unwrap_or_default();
@@ -132,7 +132,7 @@ impl OwnIdentity {
             .ok()
             .filter(|bundle| !bundle.is_root_unknown(&self.chain, clock::now()));
         let has_roots = bundle.is_some();
-        // Denied keys apply under the old roots too.
+        // Update the denied keys even if the previous roots stay in use.
         if let Some(bundle) = bundle.or_else(|| self.live.trust().as_deref().cloned()) {
             self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
         }
@@ -194,8 +194,8 @@ impl OwnIdentity {
         self.authority.replace(credentials.authority().clone());
         self.next = None;
         self.standing.send_replace(IdentityStatus { is_checked: true, ..IdentityStatus::expiring_at(self.lifetime.1) });
-        // Reapply the roots: a set that was ignored for lacking the old certificate's root may contain the new
-        // certificate's.
+        // Force the registry's roots to be reapplied. They may have been skipped because they did not include the old
+        // certificate's root.
         self.applied_trust.0.clear();
         self.apply_trust(registry);
         tracing::info!(root = %certificates.root, "this gateway has new certificates");
@@ -245,8 +245,8 @@ impl OwnIdentity {
     }
 }
 
-/// The identity, shared by the registry watcher and the membership inquiry. They run concurrently, because an inquiry
-/// takes seconds and must not delay a fence.
+/// The identity, shared by the registry watcher and the membership check. They run concurrently, because a check takes
+/// seconds and must not delay the enforcement of a fence.
 struct SharedIdentity(Mutex<OwnIdentity>);
 
 impl SharedIdentity {

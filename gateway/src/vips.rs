@@ -58,7 +58,8 @@ pub struct BoundListeners {
 pub enum VipBinding {
     /// The services' virtual addresses, which are routed to this machine.
     Virtual,
-    /// The services' virtual addresses, redirected to one port, so that they take no other port from the machine.
+    /// The services' virtual addresses. Their connections are redirected to one listener, so that the service ports
+    /// stay free on the machine.
     Redirected(Arc<RedirectedPort>),
     /// This address of the gateway, with the ports that were assigned to the services in Kubernetes.
     Assigned(IpAddr, watch::Receiver<Arc<LocalCatalog>>),

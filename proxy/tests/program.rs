@@ -1,4 +1,4 @@
-//! The program `isthmus-proxy`. This test also makes `cargo test` build it, for the demo's sidecars.
+//! Tests the `isthmus-proxy` binary. This also makes `cargo test` build the binary, which the demo's sidecars need.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Measures what a site costs as the federation grows, with real gateways in network namespaces.
+//! Measures the resource use per site as the federation grows, with real gateways in network namespaces.
 //!
 //! | part | load |
 //! | --- | --- |
@@ -232,7 +232,7 @@ async fn calls(wan: RoutedWan) -> io::Result<Report> {
     Ok(report)
 }
 
-/// The loads of the benchmarks `propagation` and `region_loss`, between guests.
+/// Runs the scenarios of the `propagation` and `region_loss` benchmarks between guest clusters.
 async fn loss(wan: RoutedWan) -> io::Result<Report> {
     let (mut fleet, mut report, mut exports) = (grow(Vec::new(), &wan, 3).await, Report::default(), Vec::new());
     let [_, _, caller, lost, other] = &mut fleet[..] else { return Err(io::ErrorKind::NotFound.into()) };

@@ -114,7 +114,7 @@ fn sync(path: &Path) -> io::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Writes manifests of services that a running application of one cluster serves.
+/// Writes manifests for services that are backed by a running application in one cluster.
 struct Exporter {
     manifests: PathBuf,
     scratch: PathBuf,

@@ -57,7 +57,8 @@ async fn client(world: Arc<World>, host: Host, kind: Kind) {
     }
 }
 
-/// Makes a call, and returns its status with a proxy's reason. After a success, the connection is `kept` as in a pool.
+/// Makes a call, and returns its status and any error reason from a proxy. After a success, stores the connection in
+/// `kept` for reuse.
 async fn call(world: &World, host: Host, kind: Kind, number: usize, kept: &mut Option<Stream>) -> io::Result<String> {
     let (method, name, port) = kind.request();
     // A pool drops the connections that were closed while they were idle.

@@ -1,4 +1,4 @@
-//! The faults of a run. Several series of them run side by side, so that they overlap.
+//! Fault injection for a simulation run. Several fault sequences run concurrently, so that faults overlap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +112,8 @@ impl World {
         self.running().application_faults.remove(&host);
     }
 
-    /// Moves the primary after a time without one, swaps the host names of `set`, or takes a machine out of `kv` for a while.
+    /// Injects one role change: moves the primary after a period without a primary, swaps the host names in the service
+    /// `set`, or temporarily removes a machine from the service `kv`.
     async fn change_roles(&self, fault_secs: Duration) {
         let change = |change: &dyn Fn(&mut Roles)| {
             let mut roles = self.ledger().present_roles().clone();

@@ -153,7 +153,8 @@ impl Federation {
         Arc::new(Self { network, root, registry, catalogs, pools, running })
     }
 
-    /// Starts the gateways, with the exports of the present catalogs and further commands of `c0`.
+    /// Starts the gateways. The registry gets the exports of the current catalogs, and `commands` as proposed by
+    /// cluster `c0`.
     pub(super) fn start(self: &Arc<Self>, commands: impl IntoIterator<Item = Command>) {
         self.registry.get_or_init(|| Arc::new(self.found(commands)));
         GATEWAYS.into_iter().for_each(|host| self.launch_gateway(host));

@@ -1,5 +1,6 @@
-//! Two hubs and many idle gateways without an address, with real watches, summaries, paths and relays. The registry is fixed,
-//! so Raft's heartbeats are not among the messages: `tests/simulation/learners.rs` counts those.
+//! Simulates two hubs and many idle gateways that advertise no address, with the real health streams, health summaries,
+//! path discovery and relays. The registry is static, so Raft heartbeats are not counted here;
+//! `tests/simulation/learners.rs` counts them.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -11,7 +11,8 @@ use super::faults::FAULTS_UNTIL;
 use super::federation::{GATEWAYS, Host};
 use super::world::MACHINES;
 
-/// The time for which an instance may get calls after losing its role: two health checks that time out.
+/// How long an instance may still get calls after losing a role such as primary: the duration of two timed-out health
+/// checks.
 const STALE_ROLE_DURATION_MAX: Duration = Duration::from_secs(5);
 /// The time within which a safe call must succeed if it has a fault-free path to an instance.
 const SAFE_CALL_DURATION_MAX: Duration = Duration::from_secs(4);

@@ -26,7 +26,7 @@ use world::World;
 const SEEDS: u64 = 4;
 
 thread_local! {
-    /// Whether a task of this thread has panicked. The runtime would go on without it.
+    /// Whether a task on this thread has panicked. It is tracked because the runtime keeps running after a task panics.
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -1,4 +1,5 @@
-//! TCP in memory, between processes that can freeze and die. A task belongs to the process whose task has spawned it.
+//! In-memory TCP between simulated processes that can be frozen or killed. A spawned task inherits its parent task's
+//! process.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, ErrorKind, IoSlice};
@@ -52,7 +53,7 @@ enum Segment {
     Reset,
 }
 
-/// One end of a connection. Its peer has the same number, with the lowest bit flipped.
+/// One end of a connection. The ids of the two ends differ only in the lowest bit.
 struct End {
     process: Pid,
     /// The segments in flight to this end, each with its arrival time and whether it still needs a retransmission.
@@ -185,7 +186,7 @@ impl Network {
         self.lock().balancers.insert(address, backends);
     }
 
-    /// The writes that a process has sent and received, and its open connections.
+    /// Returns the number of writes that a process has sent or received, and the number of its open connections.
     pub(super) fn traffic_of(&self, pid: Pid) -> (usize, usize) {
         let state = self.lock();
         (state.processes[pid].messages, state.ends.values().filter(|end| end.process == pid).count())
@@ -246,7 +247,8 @@ impl State {
         self.listeners.get(&address).filter(is_open).cloned()
     }
 
-    /// Returns the calling process and its host, the backend that gets the connection, and the token that counts it.
+    /// Returns the calling process, its host, the chosen backend, and a guard that counts the task's open sockets to
+    /// gateways.
     fn begin_connect(&mut self, to: SocketAddr) -> (Pid, IpAddr, SocketAddr, Option<Arc<()>>) {
         let own = self.tasks[&task::id()];
         let token = (to.port() == EAST_WEST).then(|| self.sockets.entry(task::id()).or_default().clone());
@@ -279,8 +281,8 @@ impl State {
             return self.deliver(from, (Instant::now(), Segment::Reset, false));
         };
         let (way, sent) = ((sender.host, receiver.host), sender.frozen_until.max(Instant::now()));
-        // After an outage, TCP sends one segment, and twice as many in each round trip (RFC 5681 §3.1). So a request can
-        // arrive well before its cancellation.
+        // Model slow start after an outage: TCP sends one segment, then doubles the number each round trip (RFC 5681
+        // §3.1). A request can thus arrive well before its cancellation.
         let slow_start = 2 * self.delay(way) * (1 + self.ends[&(from ^ 1)].incoming.len()).ilog2();
         let (passes, is_dropped) =
             self.outage(way).map_or((sent, false), |outage| (sent.max(outage.until + slow_start), outage.drops));

@@ -101,7 +101,7 @@ async fn tcp_connections_fail_over_from_a_hung_instance() {
     assert_fails_over(async || sites.assert_echo().await).await;
 }
 
-/// Only some of these calls last long enough for a ping that confirms their delivery.
+/// The client timeout is so short that only some calls last until a ping has confirmed their delivery.
 #[tokio::test(start_paused = true)]
 async fn hung_instance_is_ejected_even_with_short_client_timeouts() {
     pace_clock();
@@ -186,7 +186,7 @@ async fn unused_connections_cause_no_ejection() {
     assert_eq!(sites.ejections(), 0);
 }
 
-/// An application that never answers `/poll`, and all other requests with its name.
+/// Starts an application that hangs on `/poll`, and responds to all other requests with its name.
 async fn long_poll_app(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");

@@ -1,4 +1,4 @@
-//! Long streams to another cluster get sessions of their own, and small requests do not.
+//! Bulk transfers to another cluster get dedicated sessions, while small requests share sessions.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Whatever one end does to a TCP connection, the other end sees as it would without the mesh.
+//! Tests TCP transparency: each end of a connection observes the other end's behavior as it would without the mesh.
 
 use std::io;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ const MESH_PATHS: [Way; 5] =
 struct Line {
     entry: SocketAddr,
     server: Option<TcpListener>,
-    /// The data plane that knows the server as an instance of its own cluster, and watches it.
+    /// The data plane in the server's own cluster that monitors the server instance.
     watcher: Option<Outbound>,
     _running: (Workload, Option<Outbound>, Federation),
 }

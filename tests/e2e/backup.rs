@@ -1,5 +1,5 @@
-//! The drill of docs/how-to/restore.md: a federation loses every registry, starts again from a backup on one gateway, and the
-//! others come back to it with the identities that they had.
+//! Tests the procedure in docs/how-to/restore.md: all registry replicas are lost, one gateway is restored from a
+//! backup, and the other gateways rejoin with their existing identities.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

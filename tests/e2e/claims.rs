@@ -72,8 +72,8 @@ async fn slow_cluster_gets_few_calls_regardless_of_advertised_instance_count() {
     eu.sees("details", "us-east", 1).await;
     eu.sees("details", "us-west", CLAIMED.into()).await;
     for clients in [4, 16, 64] {
-        // By instance count, us-west would get 20 of 21 calls in every round. One round can be spoiled by a stall of
-        // the machine, after which us-east counts as slow for some seconds.
+        // Balancing by instance count would send us-west 20 of 21 calls in every round. A single round may fail anyway,
+        // because a stall of the test machine makes us-east look slow for some seconds.
         let has_few = async || 10 * by_west(&eu, clients).await < clients * CALLS;
         wait_until(&format!("us-west to get less than a tenth of the calls of {clients} clients"), has_few).await;
     }

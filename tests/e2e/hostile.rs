@@ -1,5 +1,5 @@
-//! Hostile first contact with every TLS port: each is refused or timed out, memory stays
-//! bounded, and good traffic goes on.
+//! Sends hostile connections to every TLS port. Each must be refused or time out, while memory stays bounded and
+//! legitimate traffic continues.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -83,8 +83,8 @@ spec:
   containers: [{name: client, image: curlimages/curl, command: [sleep, infinity]}]
 "#;
 
-/// The number of calls in a row after which both gateways of a cluster have answered. Their Service chooses one at random,
-/// and each learns of a change by itself.
+/// Enough consecutive calls to reach both gateways of a cluster. Their Service picks a gateway at random, and each
+/// gateway sees changes independently.
 const CALLS_TO_REACH_BOTH_GATEWAYS: usize = 20;
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
@@ -159,9 +159,10 @@ static JOINED: Mutex<Option<&'static Joined>> = Mutex::const_new(None);
 enum Scope {
     /// Namespaces that no other test uses.
     OwnNamespaces,
-    /// The namespaces `books`, `mesh` and `outside`, and the ingress and the list of problems of us-east.
+    /// The test uses shared state: the namespaces `books`, `mesh` and `outside`, and us-east's ingress and problem
+    /// list.
     CommonNamespaces,
-    /// Everything: the test changes gateways or members, or needs an idle machine.
+    /// The test needs the clusters to itself, because it changes gateways or members, or needs an idle machine.
     Exclusive,
 }
 
@@ -181,7 +182,8 @@ impl Turn {
         let locks = match scope {
             Scope::OwnNamespaces => vec![own.lock().await],
             Scope::CommonNamespaces => vec![common.lock().await],
-            // Exclusive tests queue among themselves first, so that they do not keep the others from overlapping.
+            // Take `exclusive` first, so that waiting exclusive tests do not stop other tests from running
+            // concurrently.
             Scope::Exclusive => vec![exclusive.lock().await, common.lock().await, own.lock().await],
         };
         Self { clusters: CLUSTERS.get_or_init(Kubernetes::first_two).await, _locks: locks }

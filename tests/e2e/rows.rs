@@ -127,7 +127,8 @@ impl Small {
         })
         .await;
         println!("{}: {} MiB with {SILENT} who say nothing", self.what, most >> 20);
-        // The oldest connections were evicted. A timeout would have ended the newest one too.
+        // Only the oldest connections must be closed, which proves eviction: a timeout would have closed the newest
+        // too.
         let oldest = timeout(HANG_GUARD, silent[0].read_u8()).await;
         assert!(oldest.is_ok_and(|read| read.is_err()), "{}: all of them have a place", self.what);
         assert!(silent[SILENT - 1].read_u8().now_or_never().is_none(), "{}: the newest one was closed", self.what);

@@ -1,4 +1,4 @@
-//! Operators steer calls: shares, standby sites, evacuations, and the names of single clusters.
+//! Tests traffic steering by operators: shares, standby sites, evacuations, and per-cluster host names.
 
 mod brownout;
 mod events;
@@ -60,7 +60,7 @@ impl Cluster {
     }
 }
 
-/// Starts two clusters whose ingresses lead to `reviews`. The second has further settings.
+/// Starts two clusters whose ingresses route to `reviews`. `west_settings` is added to the configuration of us-west.
 async fn with_ingresses(west_settings: &str) -> [Cluster; 2] {
     let mut clusters = ["us-east", "us-west"].map(|name| Cluster::new(name, ""));
     for (cluster, own) in clusters.iter().zip(["found: true", west_settings]) {
@@ -167,7 +167,7 @@ async fn evacuation_moves_all_calls_except_to_services_with_no_other_cluster() {
     east.ask(["cluster", "evacuate", "us-west", "--undo"]).await;
     wait_for_share(client.outbound(), "us-west", 100).await;
 
-    // A drain withdraws the exports, and keeps their names for the cluster's own callers.
+    // A drain withdraws the cluster's exports, but their names keep working for callers in that cluster.
     let address = west.vip("db").await;
     west.ask(["cluster", "drain", "us-west"]).await;
     wait_and_confirm("the withdrawal", async || call(east.at(port::EGRESS), "db").await, Result::is_err).await;

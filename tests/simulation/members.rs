@@ -1,4 +1,5 @@
-//! Long absences, removed gateways, rotations, declarations, second foundings and takeovers among the other faults.
+//! Simulates membership changes alongside other faults: long outages, gateway removals, root rotations, declarations,
+//! attempts to found the federation again, and takeovers.
 //!
 //! Two guests are offline throughout, and one of them is fenced. At the end, every revocation must still be in effect,
 //! and every trusted gateway must write to the same registry.

@@ -34,7 +34,7 @@ const CHECKSUM_LEN: usize = 4;
 pub const CONTACTS_MAX: usize = 16;
 /// The maximum encoded size of a token's contacts, in bytes. Only long host names reach this limit.
 const CONTACTS_LEN_MAX: usize = 560;
-/// The longest token in characters. The longest possible with [`CONTACTS_MAX`] IP addresses has 679.
+/// The maximum token length, in characters. A token with [`CONTACTS_MAX`] IP addresses needs at most 679.
 const TOKEN_LEN_MAX: usize = 1024;
 
 /// The reason why a text is not a usable token.
@@ -223,7 +223,7 @@ impl FromStr for BearerToken {
     }
 }
 
-/// A contact is a byte for its kind, then an IP address and a port, or a name's length, the name and a port.
+/// Encodes a gateway address: a type byte, then either an IP address or a length-prefixed host name, then the port.
 fn encode_contact(contact: &HostPort) -> Vec<u8> {
     match contact {
         HostPort::Address(SocketAddr::V4(four)) => [&[4], &four.ip().octets()[..], &four.port().to_be_bytes()].concat(),

@@ -176,7 +176,8 @@ pub struct DialTargets {
     pub addresses: Vec<SocketAddr>,
     /// The addresses to try if one of `addresses` does not accept a connection.
     pub fallbacks: Vec<SocketAddr>,
-    /// Whether sessions may pass a relay or a local gateway. True also for an untried direct address with such a fallback.
+    /// Whether sessions may go through a relay or a local gateway. Also true if the direct address is untested and has
+    /// an indirect fallback.
     pub is_indirect: bool,
 }
 
@@ -188,8 +189,8 @@ pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 pub struct LocalHealth {
     /// The addresses that fail their probes.
     pub unresponsive: BTreeSet<SocketAddr>,
-    /// The health checks that pass. A check that has not run is not among them. `None` if the gateway runs no checks,
-    /// because its source reports readiness.
+    /// The health checks that have run and currently pass. `None` if the gateway runs no checks, because its service
+    /// discovery source reports readiness.
     pub passed: Option<OrdMap<CheckKey, ()>>,
 }
 

@@ -194,7 +194,8 @@ impl TrustDomain {
         format!("{ticket}.{relay}.relay.{self}")
     }
 
-    /// The relay and the ticket in an SNI of the form of [`dial_back_sni`](Self::dial_back_sni), in lower case.
+    /// Parses an SNI built by [`dial_back_sni`](Self::dial_back_sni). Returns the relay's name and the ticket, in lower
+    /// case.
     #[must_use]
     pub fn parse_dial_back_sni(&self, sni: &str) -> Option<(Label, Label)> {
         let (ticket, relay) = sni.strip_suffix(&self.to_string())?.strip_suffix(".relay.")?.split_once('.')?;

@@ -80,7 +80,8 @@ pub struct Federation {
     pub administrators: BTreeSet<ClusterName>,
     /// The time of the founding.
     pub founded_at: UnixMillis,
-    /// The id of the last restore or takeover, which distinguishes this registry from its source.
+    /// The id of the last restore or takeover, which distinguishes this registry from the registry that it was copied
+    /// from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<Lineage>,
     /// The time of the last restore or takeover.
@@ -89,7 +90,8 @@ pub struct Federation {
     /// The clusters' roles. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roles: Option<roles::Roles>,
-    /// The roles that guests get once another cluster has dialed them. Since protocol 5.
+    /// The roles to which guests are promoted once another cluster has connected to them successfully. Since protocol
+    /// 5.
     #[serde(default, skip_serializing_if = "roles::Roles::is_empty")]
     pub promised_roles: roles::Roles,
     /// The takeovers that led to this registry, oldest first. Since protocol 5.

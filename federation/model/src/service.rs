@@ -93,8 +93,8 @@ pub struct Endpoint {
     /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
-    /// Whether only an EndpointSlice of an untrusted namespace claims the address for that namespace. It may be another
-    /// team's pod, or an external database. Set only on gateways.
+    /// Whether the only evidence that the address belongs to an untrusted namespace is that namespace's own
+    /// EndpointSlice. The address may really be another team's pod, or an external database. Set only on gateways.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unconfirmed: bool,
     /// Its zone or node, depending on its service's [`Preference`].
@@ -187,7 +187,7 @@ pub struct TunnelRules {
     pub http_only: BTreeSet<u16>,
     /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
     pub is_forward_proxy: bool,
-    /// Whether the connections to an instance end when it leaves the service.
+    /// Whether connections to an instance are closed when the instance is removed from the service.
     #[serde(default)]
     pub closes_connections: bool,
 }
@@ -197,7 +197,8 @@ pub struct TunnelRules {
 pub struct HealthCheck {
     /// The path of the GET request. `None`: a TCP connection is enough.
     pub path: Option<String>,
-    /// The port of the service to check. `None`: its first port, or with a path, its first port that is not plain TCP.
+    /// The service port to check. Defaults to the first port or, for a check with an HTTP path, the first port that is
+    /// not plain TCP.
     pub port: Option<u16>,
     /// The interval between two checks.
     pub every: Duration,
@@ -298,7 +299,7 @@ pub struct Export {
     pub ports: Vec<ServicePort>,
     /// The workloads that may answer for the service (secure naming).
     pub identities: BTreeSet<WorkloadName>,
-    /// Whether the cluster's gateway may itself answer, for instances without a sidecar.
+    /// Whether the exporting cluster's gateway may terminate TLS on behalf of instances without a sidecar.
     pub terminated: bool,
     /// The service's other settings; `None` for the defaults. Since protocol 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -334,7 +335,7 @@ impl Export {
         self.settings.iter().flat_map(|settings| &settings.instances)
     }
 
-    /// The aliases for which the registry holds addresses, if `cluster` exports this as `service`.
+    /// Returns the per-cluster and per-instance names that get a virtual address when `cluster` exports `service`.
     pub fn aliases<'a>(
         &'a self,
         service: &'a ServiceName,

@@ -117,7 +117,8 @@ pub struct View {
     pub remote_instances: OrdMap<Home, ()>,
     /// The services with [aliased instances](Service::aliased_instances). Set only on gateways.
     pub aliased_services: OrdMap<ServiceName, ()>,
-    /// Whether all instances of other clusters keep their real addresses. Set only on gateways.
+    /// Whether instances in other clusters are all addressed by their real IPs rather than virtual ones. Set only on
+    /// gateways.
     pub has_flat_network: bool,
     /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,

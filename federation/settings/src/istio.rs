@@ -14,7 +14,7 @@ pub const DIRECTORY_DEFAULT: &str = "/var/run/secrets/isthmus-istio";
 pub const TRUST_DOMAIN: &str = "cluster.local";
 /// The file with the service account's token.
 pub const TOKEN_FILE: &str = "token";
-/// The file with the roots of istiod's own certificate, as the ConfigMap `istio-ca-root-cert` names it.
+/// The name of the file with istiod's root certificates, which is its key in the ConfigMap `istio-ca-root-cert`.
 pub const ROOTS_FILE: &str = "root-cert.pem";
 
 /// The settings for connecting to istiod.

@@ -39,9 +39,9 @@ pub struct GatewayName {
 /// The timeouts of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinTimeouts {
-    /// The timeout for one contact, which includes the registry's time to commit.
+    /// The timeout for a join attempt at one gateway, including the time that the registry takes to commit.
     pub attempt: Duration,
-    /// How long unresponsive contacts are retried.
+    /// How long a join keeps retrying unresponsive gateways.
     pub deadline: Duration,
 }
 
@@ -92,8 +92,7 @@ impl Default for Timing {
 pub struct Voting {
     /// The maximum number of voters: 1, 3, 5 or 7.
     pub voters_max: usize,
-    /// How long a voter may be unresponsive before it is replaced. With the new voter, the registry survives the next
-    /// loss too.
+    /// How long a voter may be unresponsive before it is replaced, which restores the registry's fault tolerance.
     pub replace_after: Duration,
 }
 

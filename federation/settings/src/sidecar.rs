@@ -25,7 +25,7 @@ pub struct SidecarListeners {
     pub outbound: SocketAddr,
     /// The networks of containers and other machines that may use the outbound listener.
     pub outbound_sources: Vec<IpNet>,
-    /// The address for tunnels.
+    /// The address of the inbound listener, which accepts tunnels from other data planes.
     pub inbound: SocketAddr,
     /// The address of `/metrics` and `/readyz`.
     pub metrics: SocketAddr,
@@ -34,7 +34,7 @@ pub struct SidecarListeners {
 }
 
 impl SidecarListeners {
-    /// Reads the fields from the top section of a sidecar whose `workload_address` is `own`.
+    /// Reads the listener settings from the top level of a sidecar's configuration. `own` is its `workload_address`.
     pub fn read(top: &mut ConfigSection<'_>, own: Option<IpAddr>) -> Option<Self> {
         let metrics_optional = !top.has("metrics");
         let mut listen = |field, port| {

@@ -154,8 +154,9 @@ impl DataDir {
         self.path.join("identity")
     }
 
-    /// Keys that become [`identity_path`](Self::identity_path) once they are certified. They are stored so that a retried join,
-    /// founding or renewal uses the same keys.
+    /// The path of the keys that await their certificates, after which they move to
+    /// [`identity_path`](Self::identity_path). They are stored so that a retried join, founding or renewal uses the
+    /// same keys.
     #[must_use]
     pub fn next_identity(&self) -> PathBuf {
         self.path.join("identity.next")
@@ -199,7 +200,8 @@ impl DataDir {
         self.path.join("founding.request.json")
     }
 
-    /// The gateways to dial while the registry is empty: [`Registry::seeds`](isthmus_model::registry::Registry::seeds).
+    /// The path of the file that lists the gateways to dial while the registry is empty
+    /// ([`Registry::seeds`](isthmus_model::registry::Registry::seeds)).
     #[must_use]
     pub fn seeds_path(&self) -> PathBuf {
         self.path.join("seeds.json")

@@ -42,7 +42,7 @@ const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without an answer, a progress message is logged.
 const PROGRESS_LOG_DELAY: Duration = Duration::from_secs(2);
 
-/// Joins with a token. Each contact is tried with each of `connectors`, in order.
+/// Joins a federation with a token. Tries each gateway address in the token with each of `connectors`, in order.
 ///
 /// # Errors
 /// [`EnrollError`]; a refused token is refused at once, contacts that do not answer are tried again until
@@ -102,7 +102,8 @@ pub async fn join(
     newborn.into_member(name, data, admission.node, &certificates, roots, (indirect_paths, origin))
 }
 
-/// Returns one of `peers` at which a gateway of the federation answers before the deadline, whatever its root.
+/// Returns one of `peers` at which a gateway of the federation responds before the deadline. The gateway may have any
+/// root CA.
 pub async fn find_peer(
     name: &GatewayName,
     peers: &[HostPort],
@@ -114,7 +115,8 @@ pub async fn find_peer(
     }
     let seconds = timeouts.deadline.as_secs();
     tracing::info!(seconds, "checking `join.peers` for an existing federation before founding a new one");
-    // No root has this digest, so the handshake ends at the peer's certificate, and nothing is sent.
+    // Pin a digest that matches no root CA, so that the handshake aborts at the peer's certificate and no request is
+    // sent.
     let nothing = BearerToken::mint(name.federation.clone(), None, Vec::new(), Digest([0; 32]));
     let token = BearerToken { contacts: peers.to_vec(), ..nothing };
     match ask_contacts(&token, &JoinRequest::default(), timeouts, connectors).await {
@@ -174,8 +176,8 @@ async fn ask_contacts(
     }
 }
 
-/// Returns the first answer of a contact. Tries the next contact when one fails or is slow. A join is idempotent, so it
-/// does no harm if two contacts get it.
+/// Sends a hedged join request, and returns the first response. Tries the next gateway when one fails or is slow. Joins
+/// are idempotent, so duplicates are harmless.
 async fn hedge_join_request(
     token: &BearerToken,
     request: &JoinRequest,

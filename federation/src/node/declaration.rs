@@ -1,4 +1,4 @@
-//! Applies the declaration in a gateway's configuration, while its cluster is an administrator.
+//! Applies the `declare` section of the gateway's configuration to the registry, while its cluster is an administrator.
 
 use std::time::Duration;
 

@@ -68,7 +68,8 @@ fn transfer_error(error: impl ToString) -> FollowError {
     FollowError::Transfer(error.to_string())
 }
 
-/// The takeovers that led to a gateway's registry. Empty unless each is signed by the root that it names.
+/// Returns the takeover history in a replica's `state`. Empty if any takeover lacks a valid signature from the root CA
+/// that it names.
 pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
     let verify = |json: &Vec<u8>| takeover::verify(&serde_json::from_slice(json).ok()?).cloned();
     let all: Option<Vec<Takeover>> = state.takeovers.iter().take(FORKS_MAX).map(verify).collect();

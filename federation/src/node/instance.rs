@@ -1,4 +1,4 @@
-//! One run of Raft on the registry's file, with its tasks and gRPC services.
+//! A running Raft instance on the registry's database file, with its tasks and gRPC services.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after the registry refuses an address. Each attempt adds an entry to the Raft log.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Records in the data directory that it was rolled back, so that the gateway knows after a restart.
+/// Waits until a rollback of the data directory is detected, and persists that fact so that it survives a restart.
 pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled_back: RolledBack) {
     rolled_back.cancelled().await;
     tracing::error!("{}", lineage.rollback_message());
@@ -29,7 +29,7 @@ pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled
     }
 }
 
-/// Records the registry's lineage and origin in the data directory whenever they change.
+/// Saves the registry's lineage and bootstrap trust metadata to the data directory whenever they change.
 pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
         let noted = registry.borrow_and_update().clone();
@@ -81,8 +81,8 @@ pub(super) async fn deny_retired(context: Arc<NodeContext>, proposer: Proposer) 
     }
 }
 
-/// Proposes the founding until it is committed. After a restart, replaying the log usually suffices; repeating the
-/// founding changes nothing.
+/// Proposes the command that creates the federation until it is committed. After a restart, replaying the log usually
+/// suffices; the command is idempotent.
 pub(super) async fn propose_founding(context: Arc<NodeContext>, proposer: Proposer, founding: Command) {
     while context.committed().federation().is_none() {
         match proposer.propose(founding.clone()).await {

@@ -1,4 +1,4 @@
-//! Stops and starts Raft while the gateway goes on serving: after its disk was full, and to change its registry.
+//! Restarts Raft while the gateway keeps serving, to recover from a full disk or to switch to another registry.
 
 use std::convert::Infallible;
 use std::marker::PhantomData;
@@ -46,7 +46,7 @@ impl Supervisor {
         Ok(Self { context, founding, running, restart_lock: Mutex::default() })
     }
 
-    /// The running replica. It keeps the file open, so it must not be held for long.
+    /// Returns the running Raft instance. Do not hold it for long, because it keeps the registry's file open.
     pub(super) fn running(&self) -> Option<Arc<RaftInstance>> {
         self.running.borrow().clone()
     }

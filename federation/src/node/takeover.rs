@@ -114,7 +114,8 @@ pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Resul
     Ok(TakeoverPlan { takeover: registry.takeover_by(context.node, random_digest()?)?, unresponsive, ahead })
 }
 
-/// Makes this gateway the only voter of a new registry. Without `signed`, it signs with the key that it keeps.
+/// Makes this gateway the only voter of a new registry. If `signed` is `None`, the gateway signs the takeover with its
+/// copy of the root key.
 pub(super) async fn take_over(
     supervisor: &Supervisor,
     signed: Option<SignedTakeover>,

@@ -41,12 +41,12 @@ use crate::rpc::route::Connect;
 const HOSTS_PER_ROUND: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// The initial delay between rounds. It doubles up to the maximum, because all gateways send inquiries when the quorum
-/// is lost.
+/// The initial delay between rounds of membership checks. It doubles up to the maximum, because all gateways run these
+/// checks when the quorum is lost.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// The inquiry interval of a healthy gateway. It still checks, because a takeover may have superseded the quorum that
-/// it follows.
+/// The interval between membership checks on a healthy gateway. They are needed because a takeover may have superseded
+/// the quorum that the gateway follows.
 const IDLE_INQUIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The connectors and extra addresses for reaching other gateways.
@@ -66,7 +66,7 @@ pub(super) struct MembershipChecker<'a> {
     pub(super) dial_options: PeerDialOptions,
 }
 
-/// The reason why one contact has not confirmed the membership.
+/// The reason why a peer did not confirm this gateway's membership.
 #[derive(Debug, thiserror::Error)]
 enum InquiryError {
     #[error(transparent)]
@@ -81,12 +81,12 @@ enum InquiryError {
     Disk(#[from] DataDirError),
 }
 
-/// A gateway that has answered.
+/// A peer gateway that has responded to a membership check.
 struct ReadmissionPeer {
     client: ReadmissionClient<Channel>,
-    /// The roots that both the contact and this gateway trust.
+    /// The root CAs that both the peer and this gateway trust.
     roots: Vec<Vec<u8>>,
-    /// The key digests of the new roots that the contact's signed successions prove.
+    /// The key digests of the newer root CAs for which the peer presented signed proofs of rotation.
     successors: Vec<Digest>,
     /// Whether this gateway has missed a root rotation.
     missed_rotation: bool,
@@ -230,7 +230,7 @@ impl MembershipChecker<'_> {
         Ok(ReadmissionPeer { successors, missed_rotation: true, ..self.query_with_roots(latest, registry, way).await? })
     }
 
-    /// Inquires at a gateway whose certificate one of `roots` has signed.
+    /// Asks one peer whether this gateway is still a member. The peer's certificate must chain to one of `roots`.
     async fn query_with_roots(
         &self,
         mut roots: Vec<Vec<u8>>,
@@ -294,8 +294,8 @@ impl MembershipChecker<'_> {
         let former = own.trusted_roots();
         let has_signed = |root: &&Vec<u8>| certificate_key_digest(root).is_ok_and(|key| key == certificates.root);
         let root = roots.iter().chain(&former).find(has_signed).ok_or(InquiryError::Unsigned)?;
-        // Verify at the expiry time at the latest: certificates issued just before the gateway went offline may have
-        // expired too. The next round signs its request with their key.
+        // Verify expired certificates as of their expiry time: the peer may return certificates issued just before this
+        // gateway went offline. The next round uses their key to sign a new request.
         let at = clock::now().min(UNIX_EPOCH + Duration::from_millis(certificates.not_after.0));
         check_issued(root, &own.federation, &requests, &id, &certificates, at)?;
         let current = self.handle.registry().borrow().clone();

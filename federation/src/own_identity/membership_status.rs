@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::value::time::UnixMillis;
 
-/// The state of a gateway's certificates, and the result of its last inquiry.
+/// The state of a gateway's certificates, and the result of its last membership check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdentityStatus {
     /// Whether the membership check at startup has finished.

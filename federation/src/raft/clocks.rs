@@ -156,7 +156,7 @@ impl Clocks {
         let (Some(clock), now) = (clock, Instant::now()) else { return };
         let clock = UnixMillis(clock).saturating_add(round_trip.unwrap_or_default() / 2);
         let mut others = self.others.lock();
-        // Members join and leave. Stale samples are pruned only when the map is full.
+        // Samples of former members accumulate, so prune stale samples when the map is full.
         if others.len() >= NODES_MAX && !others.contains_key(&replica) {
             others.retain(|_, sample| sample.extrapolate_to(now).is_some());
             if others.len() >= NODES_MAX {

@@ -159,7 +159,8 @@ impl Leadership {
         }
     }
 
-    /// Whether at least as many clusters confirm the claim as deny it. `None` if nobody answers.
+    /// Asks `witnesses` about a leadership claim. Returns whether at least as many clusters confirm it as deny it, or
+    /// `None` if none responds.
     async fn poll_witnesses(&self, witnesses: &[PeerAddress], claim: &Claim) -> Option<bool> {
         let mut answers: FuturesUnordered<_> =
             by_cluster(witnesses).map(|siblings| self.ask_cluster(siblings, claim)).collect();

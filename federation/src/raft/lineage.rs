@@ -45,7 +45,7 @@ struct CompetingRegistry {
 pub struct BootstrapTrust {
     founded_at: Option<UnixMillis>,
     untrusted: BTreeSet<ClusterName>,
-    /// Whether the replica has yet to found the federation, and so has no leader but itself.
+    /// Whether this replica is about to create the federation, in which case no other replica can be its leader.
     #[serde(skip)]
     pub(crate) is_founder: bool,
 }

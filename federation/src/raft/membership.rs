@@ -132,8 +132,9 @@ impl MembershipView {
         }
     }
 
-    /// Whether new members wait for replicas that are catching up. Each step makes the library discard all messages in flight,
-    /// so in a wave of joins the slowest replicas would get the same entries again and again.
+    /// Whether adding learners is deferred while other replicas catch up. Each membership change makes the Raft library
+    /// discard all messages in flight, so a burst of joins would keep resending the same entries to the slowest
+    /// replicas.
     fn defers_learners(&self) -> bool {
         self.has_lagging_replica
             && self.unchanged_for < (CATCH_UP_WAIT_PER_NODE * self.nodes.len() as u32).min(CATCH_UP_MAX)

@@ -180,7 +180,7 @@ impl Dialer {
         links.entry(peer.clone()).or_insert_with(|| self.new_link(peer, self.route_of(peer).subscribe())).clone()
     }
 
-    /// A channel to a gateway that no other caller shares, with windows for bulk data.
+    /// Returns an unshared channel to a gateway, with flow-control windows sized for bulk transfers.
     #[must_use]
     pub fn dedicated_channel(&self, peer: &PeerAddress) -> Channel {
         let endpoint = keep_alive_endpoint().initial_stream_window_size(GATEWAY_WINDOW);

@@ -39,7 +39,7 @@ const PING_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The ping timeout as a multiple of the link's hedge delay, which is twice its slowest measured round trip.
 const PING_TIMEOUT_FACTOR: u32 = 4;
 
-/// The time after which an unused connection is closed: two quiet heartbeats.
+/// The time after which an unused connection is closed: twice the heartbeat interval of an idle link.
 const IDLE_TIMEOUT: Duration = QUIET_HEARTBEAT.saturating_mul(2);
 
 /// How long calls in flight may continue after `IDLE_TIMEOUT`. The slowest call waits for a snapshot to be installed.
@@ -96,7 +96,7 @@ impl SharedLink {
 }
 
 impl PeerLink {
-    /// `seed` differs between links, so that their timers do not fire together.
+    /// Creates a link. `seed` must differ between links, so that their timers do not fire together.
     pub(super) fn new(seed: u64, open: impl Fn(Monitor) -> Channel + Send + Sync + 'static) -> Self {
         Self { shared: SharedLink::new(seed), channel: Arc::default(), open: Arc::new(open) }
     }

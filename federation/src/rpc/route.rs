@@ -31,7 +31,7 @@ pub struct Connect {
 }
 
 impl Connect {
-    /// Connects by one plain TCP connection, with `TCP_NODELAY` and full segments.
+    /// Returns a connector for plain TCP, with `TCP_NODELAY` and the default maximum segment size.
     #[must_use]
     pub fn tcp() -> Self {
         Self::from_fn(|host, _| async move {

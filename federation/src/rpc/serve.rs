@@ -37,8 +37,8 @@ pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
 const HEADERS_LEN_MAX: u32 = 16 << 10;
 /// The maximum number of streams that the peer has reset before the server accepted them (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
-/// How long a peer may leave sent data unread: longer than a ping may wait. A peer that does not read never receives
-/// the close of its connection either, and would keep its slot.
+/// How long a write may stall before the connection is dropped; longer than the ping timeout. A peer that does not read
+/// would never see a graceful close, and would keep its connection slot.
 pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits of a server's connections.
@@ -67,7 +67,7 @@ impl RpcLimits {
     /// The limits for gateways that are joining the federation.
     pub const JOINING_GATEWAYS: Self = Self::for_unauthenticated(Self::GATEWAYS.calls);
 
-    /// For clients that need no certificate, with at most `calls` concurrent calls.
+    /// Returns the settings for clients without a certificate, which may make at most `calls` concurrent calls.
     #[must_use]
     pub const fn for_unauthenticated(calls: u32) -> Self {
         Self { calls, window: None, ping_after: Duration::from_secs(5), ping_timeout: Duration::from_secs(5) }

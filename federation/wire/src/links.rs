@@ -133,7 +133,8 @@ pub fn encode_lists(links: &ReachabilityReport, watcher: WatchingGateway) -> pee
     }
 }
 
-/// Converts from the whole lists of protocol 5, whose gateways watch all `members`.
+/// Decodes a protocol 5 report, which carries complete lists rather than deltas. Gateways of that protocol monitor all
+/// `members`.
 ///
 /// # Errors
 /// As [`apply`].

@@ -13,7 +13,7 @@ pub struct Events {
     pub events: Vec<Event>,
 }
 
-/// A change, or a state that has lasted for a while. Repetitions within an hour are one event.
+/// An event: a change, or a condition that has persisted for some time. Repetitions within an hour are merged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The start of the first occurrence, by the gateway's clock.
@@ -46,7 +46,8 @@ pub struct EventKey {
     pub kind: EventKind,
     /// The affected cluster. For a failover, the cluster that the calls moved away from.
     pub cluster: Option<ClusterName>,
-    /// Further identification, such as the callers' cluster of a failover, or a new share.
+    /// Detail that distinguishes similar events, such as the calling cluster in a failover, or an export's new traffic
+    /// share.
     pub detail: String,
 }
 

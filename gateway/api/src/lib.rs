@@ -234,7 +234,8 @@ pub struct RegistryState {
     pub stale_since: Option<UnixMillis>,
     /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
-    /// Whether gateways sign their changes. After a restore or an upgrade from 0.1.0, that begins a day later.
+    /// Whether gateways sign their registry writes. Signing starts one day after a restore, or after an upgrade from
+    /// 0.1.0.
     #[serde(default)]
     pub signed: bool,
     /// Problems in replicating it with other gateways, each with its remedy.

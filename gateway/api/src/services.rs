@@ -142,7 +142,8 @@ pub struct Destination {
     pub address: SocketAddr,
     /// Whether requests are sent to it.
     pub used: bool,
-    /// Its share of all requests, per mille: the level's share is divided by capacity. 0 when it is not used.
+    /// The destination's share of all requests, per mille; 0 if unused. A priority level's share is split among its
+    /// destinations in proportion to capacity.
     #[serde(default)]
     pub share_permille: u32,
     /// Whether the gateway is reachable; null for an instance in the local cluster.

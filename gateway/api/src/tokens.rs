@@ -33,7 +33,8 @@ pub struct Invitation {
     /// The number of gateways that may join; 1 by default.
     #[serde(default = "once")]
     pub uses: u32,
-    /// The role of a cluster that is not a member yet. By default, the first three are keepers and later ones voters.
+    /// The role that a new cluster gets when it joins. By default, the first three clusters are keepers and later ones
+    /// voters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClusterRole>,
     /// Whether a gateway may replace a running one of the same name.

@@ -87,7 +87,8 @@ fn needs_target(program: &str, rest: &str) -> bool {
         && !OTHER_CLUSTER_PHRASES.iter().any(|words| after.starts_with(words))
 }
 
-/// Replaces the placeholder of a cluster's context, if exactly one context is named after that cluster, as kind, EKS and GKE do.
+/// Replaces each context placeholder in `text` with the cluster's kubeconfig context, if exactly one context is named
+/// after the cluster. kind, EKS and GKE name contexts that way.
 fn with_contexts(text: &str, contexts: &[String]) -> String {
     let mut parts = text.split(CONTEXT_OF);
     let first = parts.next().unwrap_or_default().to_owned();

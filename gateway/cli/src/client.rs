@@ -105,8 +105,8 @@ impl AdminClient {
         Self { address }
     }
 
-    /// Returns a client of a gateway with the root's key, if the address is a context without a pod. On a machine, the
-    /// operator chooses the gateway.
+    /// Returns a client for a gateway that holds the root key, if the user gave only a Kubernetes context. If the user
+    /// chose a specific pod or machine, returns this client.
     pub(super) async fn at_keeper(&self) -> Result<Self, CliError> {
         let AdminAddress::Context(_, None) = &self.address else { return Ok(self.clone()) };
         let status = self.get("/v1/status").await?;

@@ -1,4 +1,4 @@
-//! The paths to and from other clusters: `advertise`, and the section `east_west`.
+//! The settings for connections to and from other clusters: `advertise`, and the section `east_west`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -28,9 +28,9 @@ pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
 pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
 /// The Secret with the join token that an operator provides for the cluster's first gateway.
 pub const JOIN_SECRET: &str = "isthmus-join";
-/// The Secret with the cluster's credential, which gateways leave in place.
+/// The Secret with the cluster's join credential. Gateways do not delete it after joining.
 pub const CREDENTIAL_SECRET: &str = "isthmus-credential";
-/// The Secret with the root under which the first gateway founds the federation.
+/// The Secret with the root CA that the first gateway uses to create the federation.
 pub const ROOT_SECRET: &str = "isthmus-root";
 /// The token's key in a Secret.
 pub const TOKEN_KEY: &str = "token";

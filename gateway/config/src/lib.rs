@@ -435,7 +435,8 @@ impl GatewayConfig {
         self.advertise.iter().flat_map(|advertise| &advertise.0).filter_map(HostPort::address)
     }
 
-    /// Returns the rules for endpoints in manifests. A wildcard listener is assumed to be on the first advertised address.
+    /// Returns the options for validating endpoints in manifests, including the gateway's own listener addresses. A
+    /// wildcard listener is assumed to be on the first advertised address.
     #[must_use]
     pub fn manifest_rules(&self) -> ReadOptions {
         let advertised = self.advertised_addresses().next().map(|advertised| advertised.ip());

@@ -51,7 +51,8 @@ pub struct ObjectSettings {
     /// The addresses at which Gateways are served; `None` keeps those that the cluster has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress_services: Option<IngressSharing>,
-    /// The fields of its Service that a Gateway of an untrusted namespace may set, such as `annotations/NAME`.
+    /// The fields that a Gateway in an untrusted namespace may set on its generated Service, such as
+    /// `annotations/NAME`.
     #[serde(serialize_with = "as_texts")]
     pub ingress_team_fields: Vec<Pattern>,
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.

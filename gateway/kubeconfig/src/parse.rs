@@ -1,5 +1,5 @@
-//! Reads one file of a kubeconfig as leniently as Go does: the last of equal keys wins, an empty field is an absent one, and
-//! base64 may have line breaks.
+//! Parses a kubeconfig file as leniently as Go does: the last duplicate key wins, empty fields are treated as absent,
+//! and base64 may contain line breaks.
 
 use std::path::Path;
 

@@ -151,7 +151,8 @@ pub(crate) fn add_rules<'a>(
     policies.write_to(catalog, &workloads, trusted, errors);
 }
 
-/// Returns the routes with their ports, their delegates' rules, and only the backends that they may use.
+/// Returns the routes with port numbers resolved, the rules of delegate routes inlined, and forbidden backends
+/// excluded.
 fn resolve_route_references(
     routes: Vec<(RouteName, &HttpRoute)>,
     grants: &ReferenceGrants<'_>,

@@ -121,8 +121,8 @@ pub(super) fn vip_bindings(
     })
 }
 
-/// Starts the source of the cluster's services. Also returns their catalog, the health of their instances, and the
-/// fetched resources.
+/// Starts service discovery for the local cluster. Returns the object source, the service catalog, the instances'
+/// health, and the fetched resources.
 pub(super) async fn watch_services(
     config: &GatewayConfig,
     is_in_pod: bool,

@@ -1,4 +1,4 @@
-//! Finds failovers in the view, and changes of exports in the registry. Pure.
+//! Detects failovers in the view and export changes in the registry, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The first step of an explanation: whether the called name exists, and leads to its instances.
+//! The first step of `isthmus explain`: checks that the called name exists and resolves to the service's instances.
 
 use isthmus_api::ExplainRequest;
 use isthmus_model::name::ServiceName;

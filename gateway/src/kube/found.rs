@@ -23,7 +23,8 @@ use crate::paths::GatewayConnector;
 const FOUNDER_KEY: &str = "founder-key";
 
 impl InPod {
-    /// Returns the next step of the founding. `None` if this gateway has to join instead.
+    /// Returns the next step in creating the federation. `None` if this gateway must join an existing federation
+    /// instead.
     pub(super) async fn founding_step(
         &self,
         (name, data): (&GatewayName, &DataDir),

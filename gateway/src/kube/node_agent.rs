@@ -88,7 +88,7 @@ impl RedirectedPods {
         }
     }
 
-    /// Installs the rules in each pod that has a network namespace without them.
+    /// Installs the redirection rules in each pod whose network namespace does not have them yet.
     fn redirect(&mut self) {
         let pods = self.by_uid.iter_mut().filter(|(_, pod)| !pod.process.is_some_and(NamespaceProcess::is_running));
         let mut holders = None;

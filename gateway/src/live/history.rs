@@ -163,7 +163,8 @@ impl TrafficHistory {
         });
     }
 
-    /// Returns the edges with an identified caller and calls in the last two steps, each with its number of calls.
+    /// Returns the call count of each call graph edge over the last two complete `STEP` intervals. Skips edges without
+    /// calls or with an unidentified caller.
     pub(super) fn latest_call_counts(&self, now: Duration) -> impl Iterator<Item = (&Edge, u64)> {
         let step = number(now, STEP);
         let count = move |rings: &Rings| {

@@ -1,4 +1,4 @@
-//! Attaches this gateway to a relay, and opens the connections that the relay asks for.
+//! Registers this gateway with a relay, and opens reverse connections to the relay on request.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! Keeps this gateway attached to relays while a member may be unable to dial it.
+//! Keeps this gateway registered with relays as long as any member may be unable to connect to it directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -251,7 +251,7 @@ impl PathFinder {
             let reach = match (health.get(id), peer.trial_time_left()) {
                 (Some(known), _) if known.heard_through.is_none() => known.reach,
                 (Some(_), Some(Duration::ZERO)) => Reach::Down,
-                // Calls keep their fallbacks until the watch has shown that the direct path works.
+                // Keep the fallback paths until a health stream has confirmed that the direct path works.
                 (Some(_), Some(_)) => continue,
                 _ => Reach::Unknown,
             };
@@ -295,7 +295,8 @@ impl PathFinder {
         chosen.into_iter().filter_map(adopt).collect()
     }
 
-    /// Returns the gateways to watch, and whether calls arrive through relays. `None` without a registry.
+    /// Returns the gateways whose health to monitor, and whether inbound calls arrive through relays. `None` until this
+    /// gateway has received the registry.
     fn choose_watches(
         &mut self,
         seen: &PathObservations<'_>,

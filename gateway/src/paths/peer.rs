@@ -1,4 +1,4 @@
-//! The finder's state for one other gateway: the hops that it probes, and the path that its channel takes.
+//! Path discovery state for one peer gateway: the candidate hops being probed, and the path that the gRPC channel uses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Passes connections on to the members that have attached themselves to this gateway, and to no other address.
+//! The relay: forwards connections only to members that have registered (attached) with this gateway.
 //!
 //! The relay reads only the server name. TLS runs between the caller and the attached cluster, so the relay cannot tell who
 //! calls: its limits are by target and source address.
@@ -64,7 +64,8 @@ struct RelayState {
 /// The next hop of a connection to another cluster.
 pub(crate) enum RelayHop {
     Attached(Arc<RelayAttachment>),
-    /// The target is attached to this other gateway of the own cluster, which may share a load balancer with this one.
+    /// The target is attached to the named gateway of the local cluster, which may share a load balancer with this
+    /// gateway.
     Sibling(Label),
 }
 
@@ -129,7 +130,8 @@ impl Relay {
         }
     }
 
-    /// Takes the connection that an attached gateway has opened with `ticket`. Returns whether the ticket was valid.
+    /// Accepts a reverse connection that an attached gateway has opened with `ticket`. Returns whether the ticket was
+    /// valid.
     pub(crate) fn accept_dial_back(&self, ticket: &Label, stream: TcpStream, permit: ConnectionPermit) -> bool {
         let attachment = attachment::node_of(ticket).and_then(|node| self.0.attachments.borrow().get(&node).cloned());
         attachment.is_some_and(|attachment| attachment.redeem(ticket, stream, permit))

@@ -1,4 +1,4 @@
-//! Keeps the addresses of the names that other gateways advertise up to date.
+//! Periodically resolves the host names that other gateways advertise.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -36,7 +36,7 @@ impl GatewayResolver {
         Self { names: HashMap::new(), allows_loopback, wake_finder }
     }
 
-    /// Returns the latest addresses of `host`, which are none before the first lookup has ended.
+    /// Returns the last resolved addresses of `host`. Empty until the first lookup completes.
     pub(super) fn addresses(&mut self, host: &HostPort, interval: Duration) -> ResolvedAddresses {
         if let HostPort::Address(address) = host {
             return ResolvedAddresses { addresses: vec![*address], ..ResolvedAddresses::default() };

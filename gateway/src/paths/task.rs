@@ -8,9 +8,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The pause before a failed probe or lookup is repeated, while its gateway has no path.
+/// The retry delay for a failed probe or DNS lookup while there is no working path to the peer gateway.
 pub(super) const URGENT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The retry delay while the gateway has a path. A direct path that calls need is found within this time.
+/// The retry delay while some path to the peer gateway works. It bounds the time to discover a direct path for calls.
 pub(super) const NORMAL_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// A task that ends when this is dropped.

@@ -1,4 +1,4 @@
-//! The health streams that other gateways have open to this one, and the clusters that fail to open theirs.
+//! Tracks inbound health streams from other gateways, and the clusters that fail to open such a stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

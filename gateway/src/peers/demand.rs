@@ -1,4 +1,4 @@
-//! Turns the calls of this gateway's data planes into the clusters that it has to watch.
+//! Determines which clusters' health this gateway must monitor, from the calls that its data planes make.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// How long a test sends in each direction. Only the second half is measured, to exclude TCP slow start.
 const TRANSFER_DURATION: Duration = Duration::from_secs(4);
-/// How long a gateway sends to a peer that does not end the download itself.
+/// The maximum time for which a gateway sends test data, if the peer does not end the download earlier.
 const SEND_DURATION_MAX: Duration = Duration::from_secs(10);
 /// The bytes of one message: 0.13 s at 1 Mbit/s.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -29,7 +29,8 @@ const TRANSFERS_MAX: usize = 4;
 /// The maximum number of pings in a test, and the time limit for starting them.
 const TEST_PING_LIMITS: (usize, Duration) = (7, Duration::from_secs(1));
 
-/// Measures the link to `peer`. Each direction gets a connection of its own, so that Raft does not wait behind it.
+/// Measures the link to `peer`. Each direction uses a dedicated connection, so that Raft messages do not queue behind
+/// the test data.
 ///
 /// # Errors
 /// If the gateway cannot be reached, is busy with other tests, or speaks protocol 4.

@@ -100,7 +100,8 @@ impl WatchedPeer {
     /// Reads the peer's health stream, and reopens it with backoff. Never returns.
     pub(super) async fn watch(self, terms: watch::Receiver<WatchTerms>) {
         let mut pace = WatchPacing::new(terms, self.link.jitter(QUIET_HEARTBEAT));
-        // `lenient` counts the attempts to open the stream that may fail before the gateway counts as down.
+        // `lenient` is the number of failed attempts to open the stream that are still tolerated before the peer is
+        // marked down.
         let (mut lenient, mut backoff, began) = (0, self.link.backoff(), Instant::now());
         loop {
             let request = self.request(&mut pace);

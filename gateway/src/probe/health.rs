@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The timeout of a check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
+/// How long gateway startup waits for the first health check results: enough for a thousand unresponsive instances.
 const STARTUP_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a catalog update waits for the results of its new checks. Without this wait, editing a check would close
 /// all connections.

@@ -22,7 +22,7 @@ struct SourceCounts {
     sidecars: HashMap<IpAddr, usize>,
     /// The cached keys of `sidecars`; `None` after they change.
     cached_addresses: Option<Arc<BTreeSet<IpAddr>>>,
-    /// This machine's address on the route to the first sidecar of another machine.
+    /// This machine's source address for reaching the first sidecar that connected from another machine.
     local_address: Option<IpAddr>,
 }
 
@@ -45,7 +45,7 @@ impl SidecarSources {
         SourceGuard(self.clone(), address)
     }
 
-    /// The address at which sidecars reach a port that listens on every address.
+    /// Returns the IP address at which sidecars reach this gateway's wildcard listeners.
     pub(crate) fn own_address(&self) -> IpAddr {
         self.lock().local_address.unwrap_or(Ipv4Addr::LOCALHOST.into())
     }

@@ -82,8 +82,9 @@ impl AttachAttempts {
         self.next = self.gateways.iter().position(|gateway| *gateway == current).unwrap_or(0);
     }
 
-    /// Returns the gateway and method of the next attempt, which counts as failed until [`record_success`](Self::record_success).
-    /// Without a certificate (`certified` is false), a control port always gets the token.
+    /// Returns the gateway and authentication method for the next attempt, which is assumed to fail until
+    /// [`record_success`](Self::record_success) is called. Without a certificate (`certified` is false), attempts at a
+    /// control port always use the token.
     pub fn next(&mut self, certified: bool) -> (ControlAddr, AuthMethod) {
         let gateway = self.gateways[self.next].clone();
         let round = self.failed as usize / self.gateways.len();

@@ -17,7 +17,7 @@ use super::upgrade::{OriginalMethod, is_connect, original_method};
 #[derive(Clone, Debug)]
 pub(crate) struct AbsoluteForm(pub(crate) Scheme);
 
-/// Marks a CONNECT from a client whose requests pass routes or plug-ins on the caller's side.
+/// Marks a CONNECT from a client whose requests are subject to client-side routes or plug-ins.
 #[derive(Clone, Debug)]
 pub(crate) struct Inspected;
 

@@ -287,7 +287,8 @@ impl Replay {
         Self::Streamed(Arc::new(ReplaySource { state: Mutex::new(state), client_failed: ClientFailureFlag::default() }))
     }
 
-    /// Buffers more of the body, because the peer may accept more before it has found an application for the request.
+    /// Raises the replay buffer's limit. With a larger flow-control window, the peer may accept more of the body before
+    /// it has found an application for the request.
     pub(crate) fn expect_grown_window(&self) {
         if let Self::Streamed(source) = self {
             source.state.lock().kept.most = GROWN_REPLAY_BUFFER_MAX;

@@ -1,4 +1,4 @@
-//! The called sidecar's part in moving a session to another gateway ([`signals`](crate::http::h2::signals)).
+//! The server sidecar's side of migrating a session to another gateway ([`signals`](crate::http::h2::signals)).
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -28,7 +28,7 @@ use crate::net::tcp::TcpStream;
 /// end within this time.
 const MOVE_OFFER_DELAY: Duration = Duration::from_millis(250);
 
-/// A connection that continues a session, with the address that it comes from.
+/// The new connection of a migrating session, and its source address.
 type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
 
 /// The pending offers to move a session, at most one per session, keyed by the hash of their secret. Each names the
@@ -50,7 +50,8 @@ impl MoveOffers {
         self.0.lock()
     }
 
-    /// Hands a connection from `source` to the session that it continues, or closes it.
+    /// Hands a new connection from `source` to the migrating session that it belongs to. Closes it if no session
+    /// matches.
     pub(crate) async fn redeem(&self, plane: &DataPlane, mut tls: TlsStream<Movable<TcpStream>>, source: IpAddr) {
         let mut secret = Secret::default();
         let read = timeout(MOVE_TIMEOUT, tls.read_exact(&mut secret)).await;

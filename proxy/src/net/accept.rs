@@ -303,7 +303,8 @@ pub(super) struct GatedListener {
     local: SocketAddr,
     owner: AddressKind,
     listener: Option<TcpListener>,
-    /// The connections of a [`RedirectedPort`] or of a simulated network, which replace the socket.
+    /// If set, connections come from this queue instead of a socket. A [`RedirectedPort`] or a simulated network fills
+    /// it.
     queue: Option<mpsc::Receiver<TcpStream>>,
     open: Option<watch::Receiver<bool>>,
 }

@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 
 /// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with 64 KiB.
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
-/// Data that the first stalled streams may hold together. Further ones get smaller windows: 2,000 hold five times as much.
+/// The total bytes that stalled streams may buffer before windows shrink. It is a soft limit: 2,000 stalled streams
+/// buffer five times as much.
 const BUDGET: u32 = 16 * 1024 * 1024;
 /// Enough for messages and for the beginning of a body.
 pub(crate) const WINDOW_MIN: u32 = 16 * 1024;
@@ -108,7 +109,7 @@ impl FlowWindow {
     }
 }
 
-/// Resolves with the window of all connections, once it differs from `window`.
+/// Waits until the process-wide base window differs from `window`, and returns the new size.
 async fn wait_for_base_window_change(window: u32) -> u32 {
     let mut windows = WINDOW.subscribe();
     loop {

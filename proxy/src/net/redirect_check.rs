@@ -86,7 +86,7 @@ async fn attempt(service: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Connects to `service`, waits for the connection at `listener`, and returns the destination that the rules saw.
+/// Connects to `service`, accepts the redirected connection at `listener`, and returns its original destination.
 async fn connect_and_accept(listener: &TcpListener, service: SocketAddr) -> io::Result<Option<SocketAddr>> {
     let _sent = connect_one_hop(service).await?;
     Ok(original_destination(&listener.accept().await?.0.into()))

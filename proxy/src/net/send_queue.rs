@@ -35,8 +35,8 @@ static SEND_BUFFER: LazyLock<Option<usize>> = LazyLock::new(|| {
     (largest_send_buffer().ok()? > automatic).then_some(WINDOW_MAX as usize)
 });
 
-/// Returns the buffer that a socket gets if it asks for the largest window. `net.core.wmem_max` limits it, but before Linux
-/// 6.10 a pod cannot read that setting.
+/// Returns the send buffer size that the kernel grants when asked for the largest flow-control window. It is probed
+/// because, before Linux 6.10, a pod cannot read the limit `net.core.wmem_max`.
 fn largest_send_buffer() -> io::Result<usize> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_send_buffer_size(WINDOW_MAX as usize)?;

@@ -22,7 +22,7 @@ const RENEWAL_INTERVAL_SECS: u64 = 60;
 const DESTINATIONS_MAX: usize = 512;
 /// The maximum number of examples per combination of client, service and port.
 const EXAMPLES_PER_DESTINATION_MAX: usize = 8;
-/// The least time between two evictions, which bounds the work for calls that all differ.
+/// The minimum interval between evictions. It bounds the eviction work when every call produces a new example.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum combined length of an example's method and path, in bytes.
 pub const TEXT_LEN_MAX: usize = 256;
@@ -144,7 +144,8 @@ impl Examples {
     }
 }
 
-/// Returns the first segments of a path, up to an ID. A version such as `v1` does not count as a segment.
+/// Returns the leading segments of a URL path, stopping at one that looks like an ID. Versions such as `v1` do not
+/// count towards the segment limit.
 #[must_use]
 pub fn path_prefix(path: &str) -> &str {
     let (mut end, mut counted) = (0, 0);

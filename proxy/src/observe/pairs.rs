@@ -346,7 +346,8 @@ pub(crate) struct Pairs {
     pub(crate) unlisted: Counter,
     /// The time of the last report to the gateway.
     pub(crate) last_report: Mutex<Instant>,
-    /// Notified for each session to another cluster. The gateway watches the clusters that the next report names.
+    /// Notified when a session to another cluster is dialed. The next traffic report names that cluster, so that the
+    /// gateway monitors its health.
     pub(crate) dialed_remote: Notify,
 }
 

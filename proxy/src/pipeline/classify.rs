@@ -177,7 +177,7 @@ impl Detector {
         self.read_client(client, DETECT_WITHIN).await
     }
 
-    /// Reads from the client alone, until its protocol is known or `within` has passed.
+    /// Reads from the client, without watching the server, until the protocol is detected or `within` has elapsed.
     pub(crate) async fn read_client<C: AsyncRead + Unpin>(
         &mut self,
         client: &mut C,

@@ -43,7 +43,8 @@ use crate::upstream::application::CONNECT_WITHIN;
 const LISTED_SERVICES_MAX: usize = 1_000;
 /// The timeout of a dry run.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of the attempts that only look for a denial. It leaves time for further backends.
+/// The timeout for attempts that only check whether a policy denies the call. It is short, to leave time for the
+/// remaining backends.
 const DENIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,7 +139,8 @@ impl DataPlane {
                     DENIED => Cause::Policy,
                     "NR" | "NC" => Cause::Route,
                     "UH" => Cause::Instance,
-                    // A request can be refused before any attempt, or by the instance without a failure of the attempt.
+                    // No attempt failed, so the request was refused either before the first attempt or by the instance
+                    // itself.
                     _ if other.failed_step == Cause::None => {
                         if other.attempts == 0 {
                             Cause::Route
@@ -158,8 +160,8 @@ impl DataPlane {
         dry_run_result
     }
 
-    /// Sends a dry run to each backend of its route, and returns the first error or the last status. Records that backend
-    /// in `dry_run_result`.
+    /// Sends a dry run to each backend of the matching route, and returns the first error or the last status. Records
+    /// the backend that produced this result in `dry_run_result`.
     async fn send_dry_run(
         &self,
         dry_run: &DryRun,
@@ -231,7 +233,7 @@ impl DataPlane {
         (request.send_to(self, destination, &mut other).await.map(|response| response.status()), other)
     }
 
-    /// Resolves the called name, and applies its route. The result is empty if a rule responds itself.
+    /// Resolves the called name, and returns the backends that its route selects. Empty if the route responds directly.
     async fn resolve_targets(&self, dry_run: &DryRun, policy: OutboundPolicy) -> Result<Vec<DryRunTarget>, Error> {
         let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;

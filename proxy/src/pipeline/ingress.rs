@@ -35,7 +35,7 @@ pub(super) async fn serve_ingress(
     if exchange.is_connect {
         return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, "the ingress does not accept CONNECT"));
     }
-    // Only HTTP/1.0 gets here without a host, as the health checks of HAProxy and F5 do by default.
+    // Only HTTP/1.0 requests can lack `Host` here. The default health checks of HAProxy and F5 send such requests.
     if let Entry::Vacant(host) = exchange.request.headers_mut().entry(HOST) {
         host.insert(HeaderValue::from_str(server_name.unwrap_or("localhost")).map_err(Error::bad_request)?);
     }
@@ -92,7 +92,8 @@ pub(super) async fn serve_ingress(
     let found = found.map(|(matched, _)| matched);
     // The port that the client called says nothing about the backend's port.
     let matched = {
-        // A listener of `gateway.yaml` at an unusual port may be behind a port mapping, which only the client's host shows.
+        // A `gateway.yaml` listener on a non-default port may be behind a port mapping, so take the public port from
+        // the `Host` header.
         let is_known = listener.port() == scheme.default_port() || matches!(security, IngressSecurity::Gateway { .. });
         let port = if is_known { listener.port() } else { called.port };
         let called = OriginalUrl { scheme, host: &|| called.host.clone(), port };
@@ -158,7 +159,7 @@ fn route_at_ingress<'r>(
 }
 
 /// Authorizes an external request by the policies of its route's Gateways, and returns those Gateways. CORS preflights
-/// carry no credentials, so the route answers them. `is_first`: the token has not been checked yet.
+/// carry no credentials, so the route answers them. `is_first` is true if the JWT has not been validated yet.
 async fn authorize_route<'r>(
     connection: &Connection,
     server_name: Option<&str>,

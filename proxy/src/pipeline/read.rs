@@ -51,7 +51,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
         record.other.pair = Some(pair);
     }
     if let DownstreamPeer::Istio(from, _) = connection.peer {
-        // Istio's ingress names its client in these headers, in the last entry of `X-Forwarded-For`.
+        // Istio's ingress puts its client's address in the last entry of `X-Forwarded-For`.
         let client = client_address(request.headers(), from, |hop| hop == from);
         peer_fields.client = Some(client).filter(|client| *client != from);
         peer_fields.certificate = request.headers().get(CLIENT_CERTIFICATE).cloned();

@@ -17,7 +17,8 @@ use crate::net::socket::{BoxedStream, ByteStream, Prefixed, set_user_timeout};
 /// client keeps reading its connection even while its streams are blocked.
 const HTTP2_UNREAD_TIMEOUT: Duration = Duration::from_secs(PING_EVERY.as_secs() + PING_ACK_TIMEOUT.as_secs());
 
-/// A boxed future, because the stages serve a tunnel's content recursively.
+/// The future that serves a connection. It is boxed because the pipeline calls itself to serve the traffic inside a
+/// tunnel.
 pub(crate) type ServeFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Connection {

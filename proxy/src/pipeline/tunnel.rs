@@ -298,7 +298,8 @@ pub(super) struct TunnelTarget<'a> {
     pub(super) tcp: TcpSettings,
 }
 
-/// Answers a CONNECT for the first address of a server that can be connected to. The connection is counted in `pair`.
+/// Serves a CONNECT by connecting to the first reachable one of `addresses`. Records the connection's metrics in
+/// `pair`.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
     TunnelTarget { addresses, protocol, tls, tcp }: TunnelTarget<'_>,

@@ -13,7 +13,8 @@ const RESERVE_MIN: u64 = 32 << 20;
 /// The minimum memory limit of a plug-in's process, in bytes. 0 would mean no limit.
 const SHARE_MIN: u64 = 1 << 20;
 
-/// Returns the bytes for each of `plugins` child processes, or `None` if this process has no memory limit.
+/// Returns the memory limit in bytes for each plug-in process, given their number. `None` if this process has no memory
+/// limit.
 pub(super) fn limit_per_plugin(plugins: usize) -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").ok()?;
     Some(share(cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))

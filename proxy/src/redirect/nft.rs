@@ -31,7 +31,8 @@ pub(super) fn run(script: &str) -> anyhow::Result<()> {
 fn start(arguments: &[&str]) -> anyhow::Result<(Child, PipeReader)> {
     let (output, writer) = io::pipe()?;
     let mut nft = Command::new("nft");
-    // Errors are recognized by their English text, and an interactive nft would write its history into the home.
+    // Set `LC_ALL` because errors are matched by their English text, and `HOME` so that an interactive nft writes no
+    // history file.
     nft.args(arguments).env("LC_ALL", "C").env("HOME", "/nonexistent");
     let nft = nft.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn();
     Ok((nft.map_err(|error| anyhow!("cannot run nft: {error}; install the package nftables"))?, output))

@@ -55,7 +55,8 @@ pub(super) fn pod_chains(args: &RedirectArgs) -> String {
     chain("output", DSTNAT, &out) + &chain("prerouting", DSTNAT, &into)
 }
 
-/// Returns the chains of a machine. `sidecar` is known if the command has its configuration.
+/// Returns the nftables chains for a machine, as opposed to a pod. `sidecar` is set if the command was given the
+/// sidecar's configuration.
 pub(super) fn machine_chains(args: &RedirectArgs, sidecar: Option<&SidecarListeners>) -> String {
     let (outbound, inbound) =
         sidecar.map_or((OUTBOUND_PORT, INBOUND_PORT), |own| (own.outbound.port(), own.inbound.port()));

@@ -16,7 +16,7 @@ use crate::metrics::exposition::OPENMETRICS;
 
 /// The path on the status port.
 pub const MERGED_PATH: &str = "/metrics/merged";
-/// The most bytes of the application's metrics, which the sidecar holds in memory.
+/// The maximum size of the application's metrics response, in bytes. The sidecar buffers it in memory.
 const METRICS_LEN_MAX: usize = 16 << 20;
 /// The maximum number of concurrent scrapes, enough for a pair of Prometheus servers. Further scrapes wait.
 const SCRAPES_MAX: usize = 2;

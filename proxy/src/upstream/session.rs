@@ -129,8 +129,8 @@ impl SessionPool {
         Self(Arc::new(PoolState { view, identity, metrics, slots, refusals, needs_fallback }))
     }
 
-    /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports to
-    /// `suspicion` if that takes long.
+    /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports a
+    /// stalled dial through `suspicion`.
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
@@ -292,7 +292,7 @@ impl SessionPool {
         }
     }
 
-    /// The usual round trip to `destination`, while there are sessions on its path.
+    /// Returns the median RTT to `destination`. It is known only while sessions use that network path.
     pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
         self.0.slots.lock().known_path(destination)?.round_trip().median()
     }

@@ -24,7 +24,7 @@ const GENERATION_LEN_MAX: usize = 4_096;
 #[derive(Default)]
 pub(crate) struct Neighbours {
     pod_cidrs: Vec<IpNet>,
-    /// The addresses that had a sidecar: the present generation, and the one before.
+    /// A two-generation cache of the addresses at which a sidecar was found: the current generation, then the previous.
     sidecars: Mutex<[HashSet<IpAddr>; 2]>,
 }
 

@@ -156,7 +156,8 @@ mod tests {
                 ("a UDP socket", UdpSocket::bind("127.0.0.1:0").is_ok()),
                 ("a Unix socket", UnixDatagram::unbound().is_ok()),
                 ("a process", Command::new("true").status().is_ok()),
-                // The thread is joined, because the C library aborts if the filter hits one that is still starting.
+                // Join the thread, because libc aborts if the seccomp filter is applied to a thread that is still
+                // starting.
                 ("a thread", std::thread::Builder::new().spawn(|| ()).map(std::thread::JoinHandle::join).is_ok()),
                 ("a signal", test_kill_process(parent).is_ok()),
                 ("much memory", Vec::<u8>::new().try_reserve(512 << 20).is_ok()),

@@ -1,4 +1,5 @@
-//! The applications and callers of one scenario. All calls are POSTs, so that no retry hides a bad choice.
+//! The applications and callers of one scenario. All calls are POSTs, so that retries cannot mask a bad load-balancing
+//! decision.
 
 use std::io;
 use std::ops::Range;

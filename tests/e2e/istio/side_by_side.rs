@@ -37,7 +37,8 @@ impl Istio {
         Self { istiod, address, envoy, directory, netns }
     }
 
-    /// Writes the volume of a pod with a token for `NAMESPACE/ACCOUNT`, and returns the section `istio` for it.
+    /// Writes a pod volume with a token for `account` (`NAMESPACE/ACCOUNT`), and returns the `istio` configuration
+    /// section that uses it.
     fn section(&self, account: &str) -> String {
         let volume = self.directory.join(account.replace('/', "-"));
         let claims = format!(r#"{{"sub":"system:serviceaccount:{}"}}"#, account.replace('/', ":"));

@@ -46,7 +46,8 @@ async fn misconfigurations_are_diagnosed_and_suggested_commands_fix_them() {
     }
     east.wait_for_cli_output(&["check"], "HTTPRoute mesh/late: there is no Service mesh/gone").await;
 
-    // Every replica of CoreDNS is asked before the export. curl exits with 6 if a name does not resolve.
+    // Repeat the lookup so that every CoreDNS replica sees the name before it is exported. curl exits with 6 if a name
+    // does not resolve.
     let unresolved = async |name: &str| {
         let lookups = format!(
             "for _ in $(seq {CALLS_TO_REACH_BOTH_GATEWAYS}); do curl -s -m 1 -o /dev/null {name}:9080; echo $?; done"

@@ -45,7 +45,7 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     kubernetes.apply(&service_export("reviews")).await;
     wait_until("the export to answer in us-west", answers).await;
 
-    // An overloaded API server: the gateway says how old its data is, and catches up afterwards.
+    // While the API server is overloaded, the gateway reports how stale its data is. It catches up afterwards.
     api.set_busy(true);
     let stale_ms = async || east.status().await["services_stale_for_ms"].as_u64();
     wait_until("old data to be reported", async || stale_ms().await > Some(20_000)).await;
@@ -160,7 +160,8 @@ async fn west_as_seen_by(east: &Kubernetes) -> (Value, Value) {
     (paths.collect(), west["role"].clone())
 }
 
-/// Each cluster exports a service with sidecars, which the other calls from pods with and without one.
+/// Exports a service with sidecars from each cluster, and calls it from the other cluster's pods, with and without a
+/// sidecar.
 async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
     let namespace = |name: &str, inject: &str| {
         format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}, labels: {{isthmus.dev/inject: {inject}}}}}")
@@ -201,7 +202,8 @@ async fn uninstall_cleans_up_and_the_cluster_can_rejoin_without_an_open_port() {
     let members = east.isthmus(["clusters", "-o", "json"]).await;
     west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "namespace/isthmus-node", "--timeout=5m"], "")
         .await;
-    // Nothing serves this class, so the Service stays without an address, as in kind.
+    // No controller implements this load balancer class, so the Service gets no external address, as in a `kind`
+    // cluster.
     join_with(east, west, &["--set", "eastWest.loadBalancerClass=example.com/none"]).await;
     call_both_ways(east, west).await;
     assert_eq!(west_as_seen_by(east).await, (["direct (dial-back)"; 2].into(), "guest".into()));

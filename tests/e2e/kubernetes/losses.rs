@@ -158,7 +158,8 @@ async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
     assert_eq!([east.failed_calls().await, west.failed_calls().await], [[""; 0]; 2]);
 }
 
-/// With a witness, the second cluster goes on writing while no gateway of the first has power.
+/// Checks that, with a witness, the second cluster can still write to the registry while all gateways of the first are
+/// powered off.
 async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, third: &Kubernetes) {
     let witness = ["--role", "witness", "--set", "replicas=1"];
     third.isthmus(["install", "--cluster", "witness", "--join-via", &east.context].into_iter().chain(witness)).await;

@@ -93,7 +93,7 @@ async fn cached_names_and_the_kubernetes_api_work_while_all_gateways_are_down() 
     }
     let api = "curl -sk -m 5 https://kubernetes.default/version";
     assert!(east.exec("mesh", "client", api).await.contains("gitVersion"));
-    // A pod with a sidecar that was never called must not be called in plaintext.
+    // Even the first call to a pod with a sidecar must not fall back to plaintext.
     let pod = east.get("mesh", "endpointslices", ".items[0].endpoints[0].addresses[0]").await;
     let answer = east.exec("mesh", "client", &format!("curl -s -m 10 http://{pod}:8080/ || true")).await;
     assert!(answer.is_empty() || answer.contains("URI=spiffe://"), "{answer}");

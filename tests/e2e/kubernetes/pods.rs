@@ -44,8 +44,8 @@ impl Calls {
 }
 
 impl Clusters {
-    /// Calls a service of us-east from us-west, by a client with a sidecar and one without: for so many `seconds`, and
-    /// until `meanwhile` has ended.
+    /// Calls a service in us-east from two clients in us-west, with and without a sidecar. Runs for at least `seconds`,
+    /// and until `meanwhile` completes.
     async fn call(&self, service: &str, rate: u32, seconds: u32, meanwhile: impl Future<Output = ()>) -> [Calls; 2] {
         let url = format!("http://{service}.pods.svc.clusterset.local:80/");
         let (rate, seconds) = (rate.to_string(), seconds.to_string());

@@ -1,4 +1,5 @@
-//! Shares, evacuations and plain names that fail over, under load; exports by label, and the status of exports.
+//! Tests traffic shares, evacuations and the failover of cluster-local names under load, as well as exports by label
+//! and export status.
 
 use isthmus_tests::harness::{wait_and_confirm, wait_for, wait_until};
 

@@ -1,4 +1,5 @@
-//! Long connections while relays and the caller's own gateways restart, and the address from which a server sees them come.
+//! Tests long-lived connections across restarts of relays and of the caller's gateways, and the source address that the
+//! server sees.
 
 use std::net::Ipv4Addr;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Guests that do not call each other know each other only through their hubs.
+//! Guests that do not call each other learn of each other's health only through their hubs.
 
 use isthmus_tests::harness::{http, wait_until};
 use isthmus_tests::wan::{Conditions, RoutedWan};

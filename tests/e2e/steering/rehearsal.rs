@@ -16,7 +16,8 @@ spec: {action: DENY, rules: [{to: [{operation: {paths: [/orders/*], ports: ['908
 ";
 
 impl Cluster {
-    /// Waits until exactly these calls would fail without us-east, each as `caller cluster service step`.
+    /// Waits until the failover test predicts that exactly the `expected` calls fail if us-east is lost. Each has the
+    /// form `caller cluster service step`.
     async fn wait_for_failing_calls(&self, expected: &[&str]) -> Value {
         wait_for(&format!("{expected:?} to fail"), async || {
             let output = self.cli(["cluster", "test-failover", "us-east"]).await;
@@ -80,7 +81,8 @@ async fn failover_dry_run_reports_the_calls_that_would_fail() {
     east.wait_for_failing_calls(&denied).await;
     west.remove("deny.yaml");
 
-    // The workload's instance in us-west would lack a service that it calls by its local name.
+    // The workload calls `cache` by its cluster-local name, which would fail after a failover because us-west has no
+    // such service.
     let _cache = Workload::run(&east, "cache", 21, Mesh::None, Offer::Private).await;
     let local = format!("http://cache.shop.svc.cluster.local:{HTTP}/");
     wait_until("the cache", async || {

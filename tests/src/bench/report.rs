@@ -171,7 +171,8 @@ pub fn run(name: &str, bench: impl Future<Output = std::io::Result<Report>>) -> 
     }
 }
 
-/// Like [`run`]. The network is entered before the runtime starts, so that the runtime's threads are in it too.
+/// Like [`run`], but enters the network namespace before starting the runtime, so that its threads inherit the
+/// namespace.
 pub fn run_on_network<N>(
     name: &str,
     network: Result<N, String>,

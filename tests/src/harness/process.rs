@@ -19,7 +19,7 @@ pub fn isthmus(built: &'static str) -> &'static str {
     OTHER.as_deref().unwrap_or(built)
 }
 
-/// A command that does not inherit the user's proxy, through which a test's connections would leave the machine.
+/// Returns a command without the user's proxy variables, which would send the test's connections off the machine.
 pub fn direct_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for name in ["all_proxy", "http_proxy", "https_proxy", "no_proxy"] {

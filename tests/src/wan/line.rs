@@ -11,7 +11,7 @@ use tappers::{Interface, Tun};
 
 use crate::harness::Netns;
 
-/// The interval in which packets are moved. Batches cost far less CPU time than a wake-up for each packet.
+/// The interval at which queued packets are forwarded. Batches cost far less CPU time than a wake-up for each packet.
 const TICK: Duration = Duration::from_micros(500);
 /// The MTU of both ends.
 const PACKET_MAX: usize = 1_500;
@@ -95,7 +95,7 @@ struct Packets {
     in_flight: VecDeque<(Instant, Vec<u8>)>,
     /// The time at which the queue is empty.
     free_at: Option<Instant>,
-    /// The state of a linear congruential generator (Knuth's MMIX), so that runs lose the same packets by number.
+    /// The state of a linear congruential generator (Knuth's MMIX), which makes packet loss reproducible across runs.
     rng_state: u64,
 }
 

@@ -118,7 +118,7 @@ impl RoutedWan {
         self.router.run("iptables", &rule.split(' ').collect::<Vec<_>>()).expect("a rule");
     }
 
-    /// Sets the `/etc/hosts` of a site, also for its running processes if it was set before they started.
+    /// Sets a site's `/etc/hosts`. Running processes see the change only if the file had been set before they started.
     ///
     /// # Panics
     /// When the file cannot be written.

@@ -48,8 +48,8 @@ const RELAYED_TIMEOUT_ROUND_TRIPS: u32 = 10;
 const RELAYED_DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(9_500);
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
-/// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
-/// at this interval, unless the path is slower.
+/// The delay before a pending TCP connect is hedged with another attempt. By then, its SYN has been retransmitted once
+/// (RFC 6298 §2.1). Further attempts start at this interval, or later on a slow path.
 const CONNECT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The least interval between two warnings about small segments.
 const MTU_WARNING_INTERVAL: Duration = Duration::from_secs(600);

@@ -150,7 +150,7 @@ mod tests {
             let before = with_services(LocalCatalog::default(), before);
             let known = record(ClusterExports::new(), &before.diff(&ClusterExports::new()));
             prop_assert!(before.diff(&known).is_empty());
-            // The record may have been changed too, by another gateway that sees other manifests.
+            // Simulate another gateway with different manifests, which has also changed the registry's record.
             let agreed = record(known.clone(), &with_services(before.clone(), others).diff(&known));
             let now = with_services(before.clone(), now);
             let commands = now.diff_since(&before, &known, &agreed);

@@ -19,24 +19,24 @@ use crate::name::{ClusterName, Label, ServiceName};
 /// Identifies the instances of one cluster; `None` is the caller's cluster.
 pub type Group = Option<ClusterName>;
 
-/// The warm-up period of a group, in calls and in seconds. It sets the group's baseline for late responses.
+/// The warm-up period, in calls and in seconds, during which a cluster's baseline for late responses is measured.
 const WARM_UP_CALLS: f64 = 10.0;
 const WARM_UP_SECS: f64 = 5.0;
 /// The time constant with which the baselines adapt to a lasting change.
 const BASELINE_ADAPTATION_SECS: f64 = 300.0;
-/// A bad call confirms a fault if it ends this long after the group became suspect. The delay filters out a crash or a
-/// pause, which ends many calls at once.
+/// A failed or slow call confirms a fault only if it ends at least this long after the cluster was first suspected. The
+/// delay filters out a crash or a pause, which ends many calls at once.
 const FAULT_CONFIRMATION_SECS: f64 = 0.5;
-/// The time after a caller's last bad call for which it exchanges results with other callers.
+/// How long a caller keeps exchanging call results with other callers after its last failed or slow call.
 const RESULT_EXCHANGE_SECS: f64 = 300.0;
 /// The target sample size per exchange of results. A caller with fewer calls makes up the difference with other
 /// callers' results.
 const POOLED_SAMPLE_SIZE: f64 = 40.0;
-/// The maximum number of groups in one report. Few callers use more at once.
+/// The maximum number of clusters in one report. Few callers use more at once.
 pub const REPORTED_GROUPS_MAX: usize = 16;
-/// A group or a service is considered in use for this long after its last call.
+/// A cluster or a service is considered in use for this long after its last call.
 const IN_USE_SECS: f64 = 10.0;
-/// The usual age of other callers' results.
+/// The typical age of the call results that are received from other callers.
 const POOLED_AGE_SECS: f64 = 1.0;
 
 /// A call that has ended.
@@ -53,9 +53,9 @@ pub struct CallSample {
 /// Traffic that is currently moved from one cluster to another, with the recent results of both clusters.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MovedTraffic {
-    /// The group that the calls were planned for, and its results.
+    /// The cluster that the calls would normally go to, and its call results.
     pub from: (Group, Tally),
-    /// The group that receives the calls instead, and its results.
+    /// The cluster that receives the calls instead, and its call results.
     pub to: (Group, Tally),
     /// The moved share of the calls planned for `from`, from 0 to 1.
     pub share: f64,
@@ -64,18 +64,19 @@ pub struct MovedTraffic {
 /// The service, subset and port of a comparison.
 pub type ComparisonKey = (ServiceName, Option<Label>, u16);
 
-/// A caller's report to its gateway. The gateway replies with a `Report` that holds other callers' results.
+/// A caller's report of call results to its gateway. The gateway replies with a `ComparisonReport` that holds other
+/// callers' results.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ComparisonReport {
     /// The service, subset and port that the report covers.
     pub subject: ComparisonKey,
-    /// The results since the last report, of at most [`REPORTED_GROUPS_MAX`] groups.
+    /// The call results since the last report, for at most [`REPORTED_GROUPS_MAX`] clusters.
     pub results: Vec<(Group, Tally)>,
     /// The traffic that is currently moved: at most [`REPORTED_GROUPS_MAX`] entries.
     pub moved: Vec<MovedTraffic>,
 }
 
-/// The results of one group.
+/// Call statistics for one destination cluster.
 #[derive(Debug, Default)]
 struct GroupStats {
     first_at: f64,
@@ -83,24 +84,24 @@ struct GroupStats {
     /// The mean cost of late responses while no calls are being shifted.
     baseline_lateness: f64,
     suspect_since: Option<f64>,
-    /// The last time that this group was chosen for a call, excluding trial calls.
+    /// The last time that this cluster was chosen for a call, excluding trial calls that test it as a failover target.
     chosen_at: Option<f64>,
-    /// A bit for each of this caller's last calls, which is set if the call was bad.
+    /// One bit for each of this caller's recent calls, set if the call failed or was slow.
     own_history: u16,
     own_bad_at: f64,
-    /// This caller's results since the last exchange.
+    /// This caller's call results that have not been reported to the gateway yet.
     unreported: Tally,
 }
 
 impl GroupStats {
-    /// Whether this caller itself has recently had bad calls to the group. Other callers' results are used only then,
-    /// so that one client's bad requests cannot move other clients' traffic.
+    /// Whether this caller has itself recently seen failed or slow calls to the cluster. Other callers' results are
+    /// used only then, so that one client's bad requests cannot move other clients' traffic.
     fn has_own_bad_calls(&self, now: f64) -> bool {
         self.own_history.count_ones() >= 2 && now < self.own_bad_at + RESULT_EXCHANGE_SECS
     }
 
-    /// Adds the results of calls that started at `began`. Returns whether they confirm that the suspect group is
-    /// faulty. The baseline is frozen while `is_shifting`.
+    /// Adds the results of calls that started at `began`. Returns whether they confirm a suspected fault of the
+    /// cluster. The baseline is frozen while `is_shifting`.
     fn add(&mut self, results: &Tally, is_shifting: bool, began: f64, now: f64) -> bool {
         let elapsed = self.recent.add(results, now);
         let recent = self.recent.tally;
@@ -122,30 +123,33 @@ impl GroupStats {
 pub struct Comparison {
     usual: LatencyBaselines,
     records: BTreeMap<Group, GroupStats>,
-    /// The groups that may get moved calls, nearest first.
+    /// The clusters that are eligible as failover targets, nearest first.
     receivers: Vec<Group>,
     shifts: Vec<Shift>,
-    /// The calls in the last report.
+    /// The number of calls that the last report covered.
     reported_calls: f64,
     called_at: f64,
 }
 
 impl Comparison {
-    /// Sets the groups that may receive moved calls, and drops the state of groups that no longer exist.
+    /// Sets the eligible failover targets, and drops the state of clusters that no longer exist.
     pub fn set_groups(&mut self, receivers: Vec<Group>, exists: impl Fn(&Group) -> bool) {
         self.records.retain(|group, _| exists(group));
         self.shifts.retain(|shift| exists(&shift.from) && receivers.contains(&shift.to));
         self.receivers = receivers;
     }
 
-    /// Returns the group that takes a call in place of `planned`, if any does. `random` is uniform below 1.
+    /// Returns the cluster to call instead of `planned`, or `None` to keep `planned`. `random` is uniform in
+    /// `0.0..1.0`.
     pub fn redirect(&mut self, planned: Option<&ClusterName>, random: f64, now: f64) -> Option<Group> {
         self.shifts.retain_mut(|shift| shift.advance(now));
         let mut group = planned.cloned();
-        // Follow up to two shifts: a receiver that is better but still bad passes calls on to a third group.
+        // Redirect at most twice: the failover target may itself be degraded, and have its traffic shifted to a third
+        // cluster.
         for _ in 0..2 {
             self.record_of(&group, now).chosen_at = Some(now);
-            // Each shift takes its share of the calls that the earlier ones leave.
+            // If traffic is shifted to several clusters, each share applies to the calls that the earlier shifts did
+            // not take.
             let mut own = self.shifts.iter_mut().filter(|shift| shift.from == group);
             let Some(shift) = own.find_map(|shift| shift.takes_next_call(random).then_some(shift)) else { break };
             group.clone_from(&shift.to);
@@ -163,7 +167,8 @@ impl Comparison {
         if let CallOutcome::Answered(Some(took)) = outcome {
             self.usual.learn(kind, took, !self.is_shifting(), now);
         }
-        // Do not report the calls that trigger an exchange of results: they are a biased sample.
+        // Report a call only if reporting was already active. The failed or slow call that activates it would bias the
+        // sample.
         let is_exchanging = self.is_exchanging(now);
         let record = self.record_of(group, now);
         if is_exchanging {
@@ -185,7 +190,7 @@ impl Comparison {
         self.shifts.iter_mut().for_each(|shift| shift.add(group, results, began, now));
         let is_shifting = self.is_shifting();
         let record = self.record_of(group, now);
-        // A group that gets only trials has no calls to move.
+        // Fail over only from a cluster that recently received regular calls, not just trial calls.
         if record.add(results, is_shifting, began, now) && record.chosen_at.is_some_and(|at| at >= began - IN_USE_SECS)
         {
             let recent = record.recent.tally;
@@ -193,14 +198,15 @@ impl Comparison {
         }
     }
 
-    /// Starts a trial from `suspect` to the nearest eligible group, unless a running shift from `suspect` can take more
-    /// calls.
+    /// Starts sending some of the calls for `suspect` to the nearest eligible cluster, to test it as a failover target.
+    /// Does nothing if a current target can take more calls.
     fn begin_trial(&mut self, suspect: &Group, recent: &Tally, now: f64) {
         if self.shifts.iter().any(|shift| shift.from == *suspect && shift.has_room(now)) {
             return;
         }
         for receiver in self.receivers.iter().filter(|receiver| *receiver != suspect) {
-            // Do not start a reverse shift: calls return when the existing shift reduces its share.
+            // Skip a cluster whose own traffic is being shifted to `suspect`. That traffic returns when the existing
+            // shift reduces its share.
             if self.shifts.iter().any(|shift| shift.from == *receiver && shift.to == *suspect && !shift.is_resting()) {
                 continue;
             }
@@ -222,7 +228,7 @@ impl Comparison {
         self.records.values().any(|record| record.has_own_bad_calls(now))
     }
 
-    /// Whether there is anything to [report](Self::take_report). False while all groups are healthy.
+    /// Whether there is anything to [report](Self::take_report). False while all clusters are healthy.
     #[must_use]
     pub fn should_report(&self, now: f64) -> bool {
         now < self.called_at + IN_USE_SECS && (self.is_exchanging(now) || self.is_shifting())
@@ -251,7 +257,7 @@ impl Comparison {
         }
     }
 
-    /// Lists the calls that are moved, without trials.
+    /// Lists the traffic that is currently failed over to other clusters, excluding trial calls.
     fn moved_traffic(&self) -> Vec<MovedTraffic> {
         let mut left: BTreeMap<&Group, f64> = BTreeMap::new();
         let moved = self.shifts.iter().filter_map(|shift| {

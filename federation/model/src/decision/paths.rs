@@ -224,7 +224,8 @@ impl PathObservations<'_> {
             relayed.retain(|(_, path)| !is_avoided(path));
             is_attached &= !is_avoided(&GatewayPath::DialBack);
         }
-        // A path in use gets twice the margin, so that noise in the measurements moves no sessions.
+        // Prefer the paths whose RTT is close to the lowest. A path in use gets twice the tolerance, so that
+        // measurement noise does not move sessions.
         let nearest = relayed.iter().map(|(round_trip, _)| *round_trip).min().unwrap_or_default();
         let is_used = |path: &GatewayPath| last.is_some_and(|last| last.preferred.contains(path));
         let (near, far): (Vec<_>, Vec<_>) = relayed.into_iter().partition(|(round_trip, path)| {
@@ -356,8 +357,8 @@ impl PathObservations<'_> {
         hubs.into_iter().chain(others).take(ATTACHMENTS_MAX).collect()
     }
 
-    /// Returns the addresses at which the cluster's data planes reach gateway `id`. `controls` are the control ports of the
-    /// cluster's gateways, which pass sessions on.
+    /// Returns the addresses at which the local cluster's data planes reach gateway `id`. `controls` are the control
+    /// ports of the local gateways, which can forward sessions to it.
     #[must_use]
     pub fn dial_targets(
         &self,

@@ -289,7 +289,8 @@ fn distribute(
     (LocalityPlan { levels }, is_short)
 }
 
-/// Whether the shares and priorities of exports apply. A DestinationRule of the caller that names localities wins.
+/// Whether the traffic shares and priorities set on exports apply. The caller's DestinationRule overrides them if it
+/// names localities.
 #[must_use]
 pub fn uses_export_steering(service: &Service, port: u16) -> bool {
     let policy = service.traffic_policy(port);
@@ -385,8 +386,8 @@ impl CandidatePool<'_> {
         all.filter(|(index, candidate)| candidate.ready > 0 && (self.healthy)(*index)).map(|(_, candidate)| candidate)
     }
 
-    /// Distributes each of the `shares` among the candidates for which `share_of` returns its index, and scales the result
-    /// to [`WHOLE`]. Also returns whether any share exceeded their capacity.
+    /// Distributes each of the `shares` among its candidates, and scales the result to [`WHOLE`]. `share_of` maps a
+    /// candidate to an index in `shares`. Also returns whether any share exceeded its candidates' capacity.
     fn divide(&self, shares: &[u32], share_of: impl Fn(&PlanCandidate) -> Option<usize>) -> (Vec<Priority>, bool) {
         let (mut levels, mut is_short) = (Vec::new(), false);
         for (share, whole) in shares.iter().enumerate().filter(|(_, whole)| **whole > 0) {

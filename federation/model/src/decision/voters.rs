@@ -12,7 +12,8 @@ use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
 use crate::registry::node::{NodeId, NodeRecord};
 
-/// The default maximum number of voters. Five survive two losses; more only make every commit wait for more of the WAN.
+/// The default maximum number of voters. Five tolerate two failures; more would make every commit wait for more WAN
+/// links.
 pub const VOTERS_DEFAULT: usize = 5;
 /// The largest number of voters that an operator can configure.
 pub const VOTERS_MAX: usize = 7;
@@ -39,8 +40,8 @@ pub struct VoterCandidate {
     pub is_administrator: bool,
     /// Whether it is currently a voter.
     pub is_voter: bool,
-    /// Whether it is eligible: its log is nearly up to date, and it responds. An ineligible voter is kept until there
-    /// is a replacement.
+    /// Whether the gateway may become a voter: its log is nearly up to date, and it responds. An ineligible voter is
+    /// kept until there is a replacement.
     pub eligible: bool,
     /// The round-trip time from the leader to the gateway; the maximum duration if unknown.
     pub round_trip: Duration,

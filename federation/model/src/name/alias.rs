@@ -44,7 +44,8 @@ impl ServiceName {
         self.with_alias(AliasId::of(self, cluster))
     }
 
-    /// The name under which the instance `hostname` of `cluster` gets its address in other clusters.
+    /// Returns the synthetic service name under which other clusters assign a virtual address to the instance
+    /// `hostname` of `cluster`.
     #[must_use]
     pub fn instance_alias(&self, cluster: &ClusterName, hostname: &Label) -> Self {
         self.with_alias(AliasId::hash(&format!("{self} {cluster} {hostname}")))

@@ -35,7 +35,8 @@ pub struct RegistryEntry {
     pub at: UnixMillis,
     /// The command.
     pub command: Command,
-    /// Proves that a gateway of the origin proposed it, once the registry requires signatures.
+    /// Proves that a gateway of the originating cluster proposed the command. Present once the registry requires
+    /// signatures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }
@@ -75,7 +76,7 @@ pub enum Command {
         founder: Introduction,
         /// The certificates that the root signed for the first gateway.
         certificates: NodeCertificates,
-        /// Whether clusters have roles, and commands are signed, from the start. Since protocol 5.
+        /// Whether the new federation starts with cluster roles and signed commands enabled. Since protocol 5.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         with_roles: bool,
     },
@@ -110,7 +111,7 @@ pub enum Command {
         /// The newcomer's source address, as seen by the gateway that it contacted.
         from: Option<IpAddr>,
     },
-    /// Asks for new certificates for one of the origin's own gateways: a renewal.
+    /// Requests a certificate renewal for a gateway of the proposing cluster.
     RequestCertificates {
         /// The gateway.
         node: NodeId,
@@ -121,7 +122,8 @@ pub enum Command {
     Issue {
         /// The gateway.
         node: NodeId,
-        /// The authority key of the requests, which distinguishes a late answer to superseded requests.
+        /// The digest of the CA key in the certificate requests. It detects certificates issued late, for requests that
+        /// have since been replaced.
         authority_key: Digest,
         /// The signed certificates.
         certificates: NodeCertificates,
@@ -185,7 +187,7 @@ pub enum Command {
     },
     /// Aborts a rotation whose new root has not signed anything yet.
     AbortRotation,
-    /// Updates the addresses or the locality of one of the origin's own gateways.
+    /// Updates the addresses or the locality of a gateway of the proposing cluster.
     UpdateNode {
         /// The gateway.
         node: NodeId,
@@ -237,7 +239,7 @@ pub enum Command {
         /// Whether to grant or to remove the role.
         administrator: bool,
     },
-    /// Exports a service of the origin to the federation, or changes the export.
+    /// Exports a service of the proposing cluster to the federation, or changes the export.
     SetExport {
         /// The service.
         service: ServiceName,
@@ -253,7 +255,7 @@ pub enum Command {
     },
     /// Makes the registry accept only signed commands from this entry on.
     RequireSignatures,
-    /// Releases the address numbers of services that have long been withdrawn, so that other services can use them.
+    /// Releases the VIP numbers of services that have long been unexported, so that other services can use them.
     ReleaseAddresses {
         /// The services. Any that have been exported again keep their numbers.
         services: Vec<ServiceName>,

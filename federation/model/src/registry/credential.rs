@@ -1,4 +1,4 @@
-//! Credentials: join tokens that are made beforehand, and admit their cluster again whenever it is rebuilt.
+//! Credentials: reusable join tokens that are created in advance, and readmit a cluster whenever it is rebuilt.
 //!
 //! A [declaration](super::declaration) records each credential as a token. Redeeming it replaces the whole cluster,
 //! which the registry's leader allows only after the cluster has been unreachable for some time.
@@ -20,7 +20,7 @@ use crate::name::{ClusterName, Label};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-/// The expiry of a credential while it is declared: the end of the year 9999.
+/// The expiry of a credential while an administrator's configuration lists it: the end of the year 9999.
 pub const NEVER_EXPIRES: UnixMillis = UnixMillis(253_402_300_799_000);
 /// Maximum number of credential records. Used and revoked credentials are never deleted.
 const RECORDS_MAX: usize = 2_000;
@@ -208,7 +208,8 @@ impl Registry {
         }
     }
 
-    /// The role and terms of the credential with which `cluster` was last admitted, unless it has departed since.
+    /// Returns the role and settings of the credential with which `cluster` last joined. `None` if the cluster has
+    /// since left or been fenced.
     pub(super) fn admitting_credential(&self, cluster: &ClusterName) -> Option<(ClusterRole, CredentialTerms)> {
         let used = self.tokens.values().filter_map(|token| {
             let (_, role, terms) = token.credential().filter(|(admitted, ..)| *admitted == cluster)?;

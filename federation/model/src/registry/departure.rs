@@ -89,7 +89,7 @@ impl Registry {
         !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == DepartureKind::Left)
     }
 
-    /// Whether the cluster's last departure is a fence that was not lifted. It may have joined again since.
+    /// Whether the cluster was last removed by a fence that has not been lifted. The cluster may have rejoined since.
     pub(super) fn was_fenced(&self, cluster: &ClusterName) -> bool {
         self.departed.get(cluster).is_some_and(Departure::is_fence)
     }
@@ -213,7 +213,7 @@ impl Registry {
         // Workload tokens stay valid: the cluster manages them itself, even after its departure. Credentials that it
         // declared for other clusters work only once an administrator declares them again.
         self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
-        // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
+        // Keep the gateway records only for a fenced cluster, in case the fence is lifted. Leaving cannot be undone.
         let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
         self.record_departure(cluster, Departure { manner, by: by.clone(), at, nodes });
         Ok(())

@@ -348,7 +348,8 @@ impl Registry {
         }
     }
 
-    /// Retires the addresses of the aliases that a cluster's recorded export has.
+    /// Retires the virtual addresses of the per-cluster and per-instance names (aliases) in a cluster's current export
+    /// of `service`.
     fn retire_aliases(&mut self, origin: &ClusterName, service: &ServiceName) {
         if let Some(known) = self.exports.get(service).and_then(|offers| offers.get(origin)) {
             known.export.aliases(service, origin).for_each(|alias| self.vips.retire(&alias));

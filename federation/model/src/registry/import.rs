@@ -122,7 +122,8 @@ pub fn conflicts(offers: &ExportsByCluster) -> Vec<(ConflictKind, Vec<&ClusterNa
     ConflictKind::ALL.into_iter().filter_map(differing).collect()
 }
 
-/// Describes the conflicts between exports: the reasons for a condition, and a message with the clusters that differ.
+/// Returns the reason and message of the status condition for conflicting exports. The message names the clusters that
+/// differ.
 #[must_use]
 pub fn describe_conflicts(offers: &ExportsByCluster) -> Option<(String, String)> {
     let conflicts = conflicts(offers);

@@ -42,7 +42,8 @@ impl Registry {
         latest
     }
 
-    /// The records of drains and evacuations that have ended, for the registry that replaces this one.
+    /// Returns the audit records of finished drains and evacuations, to carry over to a registry that replaces this
+    /// one.
     #[must_use]
     pub fn ended_maintenance(&self) -> Vec<&AuditRecord> {
         self.maintenance_records()

@@ -1,4 +1,4 @@
-//! Preserves the revocations and restrictions of a replaced registry when its gateways rejoin after a takeover.
+//! Carries revoked keys and rights over from a replaced registry to the new one, when gateways rejoin after a takeover.
 //!
 //! Logs are never mixed. A returning gateway sends a [`MergeReport`], `plan` compares it with the new registry, and the
 //! differences are committed as commands of the cluster that took over.
@@ -39,7 +39,7 @@ pub struct MergeReport {
     rights: Rights,
     departed: BTreeMap<ClusterName, DepartureKind>,
     nodes: BTreeMap<NodeId, NodeRecord>,
-    /// The token with which each gateway joined, while it is on record.
+    /// The token with which each gateway joined, if the registry still has the token's record.
     joined_with: BTreeMap<NodeId, TokenId>,
     denied: BTreeMap<Digest, Denied>,
     revoked: BTreeMap<ClusterName, BTreeSet<TokenId>>,
@@ -84,8 +84,8 @@ impl Registry {
         self.trust().iter().flat_map(|trust| trust.roots()).map(|root| root.key).collect()
     }
 
-    /// Applies all changes or none. They can record keys for any cluster, so only a keeper, which could sign those keys,
-    /// may propose them, and only after a takeover.
+    /// Applies the changes atomically. Only a keeper may propose them, and only after a takeover: they can register
+    /// keys for any cluster, which a keeper could sign anyway.
     pub(super) fn merge(
         &mut self,
         origin: &ClusterName,

@@ -127,7 +127,7 @@ pub enum Refusal {
         /// The seconds for which the cluster must be unreachable before the credential is accepted.
         silence_secs: u64,
     },
-    /// A token that names no cluster was presented for a name that has rights, or had them.
+    /// A token that is not bound to a cluster was used to join under a reserved cluster name.
     #[error(
         "the cluster name {cluster} is reserved by a declaration, a token, a rule or a former member: join with the cluster's credential, or with `isthmus token create --cluster {cluster}`"
     )]
@@ -253,7 +253,7 @@ pub enum Refusal {
         /// The cluster that proposed the command.
         origin: ClusterName,
     },
-    /// An untrusted cluster can neither administer the federation nor keep its key.
+    /// An untrusted cluster can neither administer the federation nor hold the root CA's key.
     #[error(
         "cluster {cluster} is untrusted: give it another role first, with `isthmus cluster set-role {cluster} ROLE`"
     )]

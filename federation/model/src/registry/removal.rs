@@ -18,7 +18,8 @@ use crate::name::ClusterName;
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-/// The longest grace period, which is as long as a key stays on record after its usual renewal.
+/// The maximum grace period before a removed gateway's key is denied. It equals the time that the registry retains a
+/// key after a normal renewal.
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The grace period for a lost gateway. Its sidecars need half of this time to find another gateway and get new
 /// certificates.

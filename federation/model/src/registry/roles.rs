@@ -32,8 +32,9 @@ impl Registry {
         self.federation()?.roles.as_ref()
     }
 
-    /// A cluster's effective role, from which all its rights follow. The keepers that administrators named overrule the
-    /// recorded role. Without recorded roles, the holders of the key are keepers. A promised role gives no right yet.
+    /// Returns a cluster's effective role, which determines all its rights. A keeper list set by administrators
+    /// overrides the recorded role. Without recorded roles, the clusters that hold the root key are keepers. Pending
+    /// promotions are ignored.
     #[must_use]
     pub fn role_of(&self, cluster: &ClusterName) -> ClusterRole {
         let recorded = match self.roles() {
@@ -217,7 +218,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Records a role, and takes away the key and the exports that it does not allow.
+    /// Records a cluster's role, and removes its copy of the root key and its exports if the role does not allow them.
     pub(super) fn assign_role(&mut self, cluster: &ClusterName, role: ClusterRole) {
         self.record_role(cluster, Some(role));
         if role != ClusterRole::Keeper

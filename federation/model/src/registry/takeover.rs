@@ -55,8 +55,8 @@ pub struct SignedTakeover {
     pub signature: Blob,
 }
 
-/// The rights that a registry grants. They can be given as well as taken, so only a comparison with the state at the
-/// takeover shows which side has changed them.
+/// The rights that a registry grants to clusters. Rights can be both granted and revoked, so a merge needs their state
+/// at the takeover to determine which registry changed them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rights {
     pub(super) administrators: BTreeSet<ClusterName>,

@@ -28,7 +28,7 @@ pub struct MembershipTerms {
     pub is_named: bool,
 }
 
-/// The terms of each member, and of each cluster that can come back without a token.
+/// The membership settings of each member, and of each cluster that can rejoin without a token.
 pub type TermsByCluster = BTreeMap<ClusterName, MembershipTerms>;
 
 /// An administrator's change of a cluster's terms.
@@ -82,7 +82,7 @@ impl Invitation {
 }
 
 impl Registry {
-    /// The terms of all clusters; `None` while the registry does not use protocol 6.
+    /// The membership settings of all clusters; `None` until the registry uses protocol 6.
     #[must_use]
     pub fn terms(&self) -> Option<&TermsByCluster> {
         self.federation()?.terms.as_ref()
@@ -118,7 +118,8 @@ impl Registry {
         }
     }
 
-    /// Records the terms of a cluster, if the registry has terms, and moves its gateways into their region.
+    /// Stores a cluster's membership settings, and applies their region to its gateways. Does nothing if the registry
+    /// does not support these settings yet.
     pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: MembershipTerms) {
         let Some(all) = self.federation_mut().and_then(|federation| federation.terms.as_mut()) else { return };
         all.insert(cluster.clone(), terms);

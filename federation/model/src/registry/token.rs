@@ -137,10 +137,11 @@ pub struct Invitation {
     pub from: Option<IpNet>,
     /// The number of gateways that may join.
     pub uses: u32,
-    /// The role of a cluster that is not a member yet; a voter if it is not set. Since protocol 5.
+    /// The role that a new cluster gets when it joins; voter by default. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClusterRole>,
-    /// Whether the cluster is a guest until another one has dialed it, and gets `role` only then. Since protocol 5.
+    /// Whether the cluster joins as a guest, and gets `role` only once another cluster has connected to it. Since
+    /// protocol 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_dialed: bool,
     /// Whether a gateway may replace a running one of the same name. Since protocol 5.

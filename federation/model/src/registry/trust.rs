@@ -15,10 +15,11 @@ use crate::value::blob::Blob;
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-/// Maximum number of envelopes of one root's key: enough for five clusters with three gateways each.
+/// Maximum number of encrypted copies of a root key, one per gateway: enough for five clusters with three gateways
+/// each.
 pub const ENVELOPES_MAX: usize = 16;
 
-/// Maximum number of successions on record, and so of rotations that a guest can miss.
+/// Maximum number of stored proofs of a root rotation, and thus of rotations that an offline guest can catch up on.
 pub const SUCCESSIONS_MAX: usize = 16;
 
 /// A secret, sealed to one gateway with HPKE (RFC 9180).
@@ -118,7 +119,7 @@ pub struct Trust {
     /// The clusters that may keep the roots' keys. If `None`, the cluster roles determine the keepers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
-    /// The rotations that guests have missed, the oldest first. Since protocol 6.
+    /// Signed proofs of the root rotations that guests have missed, oldest first. Since protocol 6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     successions: Vec<Succession>,
 }

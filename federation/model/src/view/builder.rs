@@ -277,7 +277,8 @@ impl<'a> SourcesChange<'a> {
                 DiffItem::Remove(id, was) => (id, Some(was), None),
                 DiffItem::Update { old: (id, was), new: (_, is) } => (id, Some(was), Some(is)),
             };
-            // A gateway that joins or leaves changes its cluster, which `affected_services` handles.
+            // Gateways that joined or left need no handling here: `affected_services` treats them as a change of their
+            // cluster.
             let node = self.now.registry.nodes().get(id);
             let Some(offered) = node.and_then(|node| self.now.registry.exports().of_cluster(&node.cluster)) else {
                 continue;

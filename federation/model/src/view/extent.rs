@@ -15,9 +15,9 @@ use crate::service::{Capacity, Endpoint, Preference};
 pub enum Extent {
     /// The instances of all clusters that export the service.
     Clusterset,
-    /// The instances of the local cluster, exported or not: local names keep their meaning (KEP-1645).
+    /// The instances of the local cluster, exported or not. An export does not affect cluster-local names (KEP-1645).
     Cluster,
-    /// The instance at this address, as clients of headless services and of StatefulSets choose it.
+    /// The single instance at this address, for clients of headless services and StatefulSets.
     Instance(IpAddr),
     /// The instances of the exporting cluster with this alias.
     Exporter(AliasId),

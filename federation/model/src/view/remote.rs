@@ -42,8 +42,8 @@ pub struct RemoteCluster {
     pub proximity: Proximity,
     /// The trust level of callers from this cluster.
     pub trust: ClusterTrust,
-    /// Its gateways, by id. Further addresses of a gateway have ids of their own, so that sidecars of version 0.2.0 use
-    /// them too.
+    /// The cluster's gateways, by id. Each additional address of a gateway is listed under a separate id, so that
+    /// sidecars of version 0.2.0 use it too.
     pub gateways: BTreeMap<NodeId, GatewayEndpoint>,
 }
 

@@ -227,8 +227,9 @@ impl Service {
         self.subsets.iter().map(|(name, subset)| (name.clone(), known(subset))).collect()
     }
 
-    /// Whether a route's backend that names this service means only its local instances: the cluster does not export it,
-    /// or the call was for a ClusterIP. Gateways before version 0.4.0 do not tell their sidecars `is_private`.
+    /// Whether a route backend that names this service resolves only to local instances. That is the case if the
+    /// cluster does not export the service, or the call was to a ClusterIP. Gateways before version 0.4.0 do not send
+    /// `is_private` to their sidecars.
     #[must_use]
     pub fn is_local_backend(&self, called: Extent) -> bool {
         self.is_private
@@ -360,7 +361,7 @@ impl Service {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.is_forward_proxy)
     }
 
-    /// Whether the connections to a local instance end when it leaves the service.
+    /// Whether connections to a local instance are closed when the instance is removed from the service.
     #[must_use]
     pub fn closes_connections(&self) -> bool {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections)

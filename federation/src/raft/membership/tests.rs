@@ -184,7 +184,7 @@ fn non_keeper_is_not_promoted_while_a_keeper_cluster_is_down() {
     );
 }
 
-/// The next step in a registry without roles, whose gateways all speak protocol 5.
+/// Returns the next Raft membership change for a registry without cluster roles, whose gateways all speak protocol 5.
 fn next_step_without_roles(
     clusters: &[u8],
     voters: &[NodeId],

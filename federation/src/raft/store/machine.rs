@@ -23,7 +23,7 @@ pub struct StateMachine {
     snapshots: SnapshotFile,
     applied: watch::Sender<AppliedState>,
     registry: watch::Sender<Arc<Registry>>,
-    /// The channel that the rest of the gateway reads, which outlives this state machine.
+    /// Publishes the registry to the rest of the gateway. The channel outlives this state machine.
     mirror: watch::Sender<Arc<Registry>>,
     /// Entries between two snapshots.
     interval: NonZeroU64,

@@ -78,8 +78,8 @@ pub fn diff_field(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> O
     (from != to).then(|| to.map(|bytes| bytes.to_vec()).unwrap_or_default())
 }
 
-/// Whether a caller that still knows `old` would choose the wrong cluster, or get a wrong answer from DNS. Within the
-/// cluster, the gateway corrects an outdated choice.
+/// Whether a caller that still uses `old` would choose the wrong cluster, or get a wrong DNS answer. A stale choice of
+/// instance is not urgent, because the destination cluster's gateway corrects it.
 #[must_use]
 pub fn is_urgent_change(old: &ExportedHealth, new: &ExportedHealth) -> bool {
     let share = |of: &Capacity| {

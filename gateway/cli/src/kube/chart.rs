@@ -36,7 +36,7 @@ const FILES: [(&str, &str); 4] = [
 /// The version of this release, and of its image and chart.
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Returns the image of this release. `just release` names its registry at compile time.
+/// Returns the container image of this release. `just release` sets the image registry at compile time.
 pub(super) fn image() -> String {
     match option_env!("ISTHMUS_REGISTRY").unwrap_or_default() {
         "" => format!("isthmus:{VERSION}"),

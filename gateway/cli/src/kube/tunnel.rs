@@ -103,8 +103,8 @@ fn to_error(error: kube::Error) -> io::Error {
     io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
 }
 
-/// Returns a connection over which the gateway has answered once. The API server accepts the WebSocket before it dials
-/// the node (KEP-4006), so a tunnel also opens to a node without power.
+/// Opens a tunnel to a gateway pod, and verifies that the gateway responds. The API server accepts the WebSocket before
+/// it dials the node (KEP-4006), so opening succeeds even if the node is down.
 async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<AdminConnection> {
     let mut connection = handshake(start_relay(pods, name).await?).await?;
     let probe = Request::head("/v1/snapshot").header(header::HOST, "localhost").body(Full::default());

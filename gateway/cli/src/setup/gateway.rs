@@ -84,7 +84,8 @@ impl GatewaySetup {
         let name = name.trim_end_matches('-');
         let found = if *founds { "found: true\n" } else { "" };
         let upstreams = upstreams.iter().map(|server| format!("\"{server}\"")).collect::<Vec<_>>().join(", ");
-        // Machines with IPv6 usually have global addresses, whose queries are not forwarded by default.
+        // By default, DNS queries are forwarded only for private client addresses. IPv6 machines usually have global
+        // addresses, so allow this machine's network too.
         let neighbours = IpNet::new_assert(*address, if address.is_ipv6() { 64 } else { 32 }).trunc();
         let clients = match private_networks() {
             private if private.iter().any(|network| network.contains(address)) => String::new(),
@@ -215,7 +216,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         names.remove(directory.join(TOKEN));
         names.run(["systemctl", "daemon-reload"]);
     }
-    // A run without arguments repeats an earlier one, which may have had --no-dns.
+    // A run without arguments repeats an earlier setup, which may have used --no-dns.
     let is_repeated = args.federation.is_none() && !joins;
     // DNS is configured last, because the gateway must be running to answer.
     let left = if args.common.no_dns || is_repeated { None } else { resolver.wire(&mut names, &[dns]) };

@@ -14,7 +14,8 @@ const RANGES_V6: [&str; 2] = ["fd69:7374:686d::/112", "fd69:7374:686e::/112"];
 /// The minimum prefix length of a conflicting route. Shorter prefixes are parts of a default route, as VPNs set them.
 const PREFIX_MIN: u8 = 8;
 
-/// Returns the source address of a default route, of IPv4 unless `prefers_ipv6`. Connecting a UDP socket sends no packet.
+/// Returns the source address of the default route, preferring IPv4 unless `prefers_ipv6`. It is found by connecting a
+/// UDP socket, which sends no packet.
 pub(super) fn own_address(prefers_ipv6: bool) -> Option<IpAddr> {
     // Addresses for documentation (RFC 5737, RFC 3849), to which only a default route leads.
     let four: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()];
@@ -51,7 +52,7 @@ pub(super) struct MachineNetwork {
 }
 
 impl MachineNetwork {
-    /// Reads the routes, which include the machine's addresses. Without the program `ip`, there are none.
+    /// Reads the routing tables, which include the machine's own addresses. Finds no routes if `ip` is not installed.
     pub(super) fn read(own: IpAddr, dns_servers: Vec<IpAddr>, gateways: Vec<IpAddr>) -> Self {
         let listed = Command::new("ip").args(["-json", "route", "show", "table", "all"]).output().ok();
         let routes = listed.and_then(|output| serde_json::from_slice(&output.stdout).ok()).unwrap_or_default();
@@ -86,7 +87,7 @@ impl MachineNetwork {
         }
         self.routes.iter().find_map(|route| {
             let (to, device) = (parse_network(&route.dst).ok()?, route.dev.as_deref()?);
-            // The range itself may be routed to a gateway, on this machine or on another.
+            // A route that sends exactly the VIP range to a gateway, on this machine or another, is not a conflict.
             let is_ours =
                 to == range && route.gateway.map_or(device == "lo", |next| is_chosen || self.gateways.contains(&next));
             // A wider route does not conflict with an explicitly chosen range, which the operator may have reserved

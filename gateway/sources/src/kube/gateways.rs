@@ -89,7 +89,8 @@ impl IngressKind {
         match self {
             Self::Gateway | Self::ListenerSet => {
                 let mut record = manifest::read(&name.namespace, since, spec);
-                // A wrong path must not close the listeners. The object's status reports it.
+                // Ignore errors here, so that an invalid health check path does not close the listeners. The object's
+                // status reports them.
                 record.gateway.health_path =
                     health_path(&serde_json::json!(object.metadata.annotations), &mut Vec::new());
                 Some(IngressRecord::Gateway(Box::new(record)))

@@ -22,7 +22,7 @@ impl MetadataFindings {
         Self { kind, findings: BTreeMap::new() }
     }
 
-    /// Checks the object of an event. Returns all findings if they may have changed.
+    /// Checks the labels and annotations of the object in a watch event. Returns all findings if they may have changed.
     pub(super) fn apply<K: Resource>(&mut self, event: &Event<K>) -> Option<BTreeSet<String>> {
         match event {
             Event::Init => self.findings.clear(),

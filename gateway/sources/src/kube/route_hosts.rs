@@ -48,7 +48,8 @@ impl RouteHosts {
             let namespace = &name.name.namespace;
             let foreign = |host: &HostPattern| {
                 let (pattern, owner) = host.covering_patterns().find_map(|pattern| owners.get_key_value(&pattern))?;
-                // An operator's route for `*.example.com` is a default, below which teams may own hosts.
+                // A trusted wildcard route such as `*.example.com` is only a default, so other namespaces may claim
+                // hosts under it.
                 let is_free = is_trusted(owner) && *pattern != host;
                 (owner.name.namespace != *namespace && !is_free).then(|| (host.clone(), *owner))
             };

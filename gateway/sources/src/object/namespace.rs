@@ -1,4 +1,4 @@
-//! The label of a namespace that exports its Services without a ServiceExport for each.
+//! The namespace label that exports Services without requiring a ServiceExport for each.
 //!
 //! A label on a Service has effect only if its Namespace is labeled too, which the RBAC roles `edit` and `admin` cannot
 //! do.

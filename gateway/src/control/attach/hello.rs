@@ -28,7 +28,7 @@ pub(super) async fn authenticate_client(
     };
     authenticated.inspect_err(|status| {
         let why = status.message();
-        // Any local user can connect to the socket repeatedly, which must not flood the log.
+        // Log unknown users at debug level only: any local user could otherwise flood the log by connecting repeatedly.
         if stranger {
             tracing::debug!(%own_address, why, "refused a sidecar");
         } else {

@@ -83,7 +83,8 @@ impl ServiceFields {
         }
     }
 
-    /// Checks a team's settings against those of the `class`, and against the fields that the operator has `listed`.
+    /// Checks the Service fields set by an untrusted namespace against the GatewayClass's values (`class`) and the
+    /// operator's allowlist (`listed`).
     pub(super) fn check_team_overrides(&self, class: &Self, listed: &[Pattern]) -> Result<(), SettingError> {
         let of_class = |name: &str| match SOURCE_RANGE_FIELDS.contains(&name) {
             true => SOURCE_RANGE_FIELDS.iter().find_map(|name| class.0.get(*name)),

@@ -117,8 +117,8 @@ pub(super) struct GatewaySlice<'a> {
     pub(super) service: &'a str,
     /// Maps each port name of the Service to the port on the gateways.
     pub(super) ports: BTreeMap<String, u16>,
-    /// If false, the gateways are listed as terminating. kube-proxy then uses them at once when no endpoint is ready, and
-    /// never before (KEP-1669).
+    /// Whether the gateways are listed as ready endpoints. If not, they are listed as terminating, so kube-proxy falls
+    /// back to them immediately, and only, when no endpoint is ready (KEP-1669).
     pub(super) is_ready: bool,
 }
 

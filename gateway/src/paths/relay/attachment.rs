@@ -110,7 +110,7 @@ impl RelayAttachment {
         Self { node, cluster, removal_token, pool: Mutex::new(Some(pool)) }
     }
 
-    /// Closes the spares, and fails the waiting callers. Connections in use stay.
+    /// Closes the idle pooled connections, and fails the callers that wait for one. Connections in use stay open.
     pub(super) fn close(&self) {
         *self.pool.lock() = None;
     }
@@ -130,7 +130,7 @@ impl RelayAttachment {
         true
     }
 
-    /// Takes a connection that the gateway has opened. Returns whether `ticket` was valid.
+    /// Accepts a reverse connection from the attached gateway. Returns whether `ticket` was valid.
     pub(super) fn redeem(&self, ticket: &Label, mut stream: TcpStream, permit: ConnectionPermit) -> bool {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut().filter(|pool| pool.tickets.contains_key(ticket)) else { return false };

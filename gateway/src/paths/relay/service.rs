@@ -25,7 +25,8 @@ pub(crate) struct RelayService {
 }
 
 impl Relay {
-    /// Holds `attachment` until its stream ends, another one replaces it, or this gateway stops.
+    /// Keeps a peer registered with this relay until its stream ends, a newer attachment replaces it, or this gateway
+    /// stops.
     async fn serve_attachment(
         self,
         attachment: Arc<RelayAttachment>,

@@ -1,4 +1,4 @@
-//! Outages of the registry and of clusters, and the lack of a second keeper.
+//! Reports availability problems: registry outages, cluster outages, and a federation with only one keeper.
 
 use isthmus_api::{Gateway, Problem};
 use isthmus_federation::replicas::DISK_FREE_MIN;

@@ -74,8 +74,8 @@ impl GatewaySnapshot {
         listing.map(move |(name, _)| api::Problem::about(format!("service {name}"), "error", why))
     }
 
-    /// Returns a problem for each of this cluster's exports on which the exporting clusters disagree. Other differences
-    /// than a port's protocol are usual during a rollout.
+    /// Returns a problem for each local export that conflicts with another cluster's. A protocol conflict is a warning;
+    /// other conflicts are only notices, because they are common during a rollout.
     pub(crate) fn conflicts(&self) -> Vec<api::Problem> {
         let problem = |name: &ServiceName| {
             let offers = self.registry.exports().get(name).filter(|offers| offers.len() > 1)?;

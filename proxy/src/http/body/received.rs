@@ -172,7 +172,8 @@ impl HttpBody for RequestBody {
             let length = frame.data_ref().map_or(0, Bytes::len);
             counted.fetch_add(length as u64, Ordering::Relaxed);
         }
-        // After an idle timeout, the rest may still arrive: it is discarded on drop.
+        // Keep the stream after an idle timeout, because the rest of the body may still arrive. It is discarded on
+        // drop.
         if !matches!(frame, Some(Ok(_) | Err(BodyError::Idle))) {
             (*incoming, *held) = (None, None);
         }

@@ -56,7 +56,7 @@ impl SessionFlow {
         self.long_streams.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether there has been a long stream, so that the peer's windows may have grown.
+    /// Whether the session has carried a bulk transfer, in which case the peer's flow-control windows may have grown.
     pub(crate) fn had_long_stream(&self) -> bool {
         self.had_long_stream.load(Ordering::Relaxed)
     }

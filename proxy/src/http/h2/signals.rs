@@ -77,7 +77,7 @@ impl Signals {
         });
     }
 
-    /// Returns the peer's next signal. Never returns once the connection has ended.
+    /// Waits for the peer's next session migration signal. Stays pending forever once the connection has ended.
     pub(crate) async fn next(&mut self) -> MoveSignal {
         while let Some(payload) = self.incoming.recv().await {
             match payload.split_first_chunk().and_then(|(secret, id)| Some((*secret, *id.first_chunk()?))) {

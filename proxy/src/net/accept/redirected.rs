@@ -1,4 +1,4 @@
-//! One port that serves many addresses, whose connections nftables redirects to it.
+//! A single listener for many virtual addresses. nftables redirects their connections to its port.
 //!
 //! Linux refuses to bind `0.0.0.0:22` while any other address has a listener on port 22. With a socket for each virtual
 //! address, another cluster's export could therefore keep a server on this machine from starting.
@@ -35,7 +35,8 @@ impl RedirectedPort {
     /// # Errors
     /// [`BindError`].
     pub fn start(range: IpNet, port: u16, shutdown: CancellationToken) -> Result<Arc<Self>, BindError> {
-        // The rules change only the port, so connections arrive at all addresses of the range.
+        // Bind the wildcard address: the nftables rules rewrite only the port, so connections arrive at any address of
+        // the range.
         let any: IpAddr =
             if range.addr().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let address = SocketAddr::new(any, port);

@@ -166,8 +166,8 @@ impl<'a> CopyDirection<'a> {
         }
     }
 
-    /// While the sink is stalled, makes a session's stream buffer the small frames that arrive, by reading into an
-    /// empty buffer.
+    /// While the sink is stalled, issues zero-length reads on the source. They make an HTTP/2 tunnel stream buffer the
+    /// small frames that arrive.
     fn buffer_while_stalled(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_stalled: bool) {
         if !is_stalled {
             self.stalled = None;

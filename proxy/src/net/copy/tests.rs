@@ -97,7 +97,8 @@ async fn response_is_delivered_when_writing_the_request_fails() {
 async fn copy_times_out_when_one_side_failed_and_the_other_is_stalled() {
     let ((mut client, left), (mut server, right)) = (duplex(1 << 10), duplex(8));
     client.write_all(&[0; 512]).await.expect("written");
-    // The client reads no more of the response, and the server reads nothing before it has sent it.
+    // Both directions stall: the client stops reading the response, and the server does not read until it has sent the
+    // whole response.
     server.write_all(b"answer").await.expect("written");
     let (begun, (unread, _server)) = (Instant::now(), duplex(4));
     let copies = [

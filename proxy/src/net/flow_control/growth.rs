@@ -13,12 +13,12 @@ use super::STREAM_WINDOW;
 
 /// The largest window: 1 Gbit/s at 80 ms. By default, Linux keeps at most 4 MiB of a connection in flight.
 pub(crate) const WINDOW_MAX: u32 = 16 * STREAM_WINDOW;
-/// The part of the process's budget that all sessions together may add to their streams' windows.
+/// The maximum total growth of stream windows across all sessions of the process, in bytes.
 const GROWTH_MAX: u64 = 32 * STREAM_WINDOW as u64;
 /// A window holds this many round trips of data. `h2` sends window updates in steps of a third, and the rest is
 /// headroom for TCP to speed up.
 const ROUND_TRIPS_PER_WINDOW: u128 = 3;
-/// How long a window stays larger than needed: the next transfer often follows at once.
+/// The delay before an oversized window shrinks, because another transfer often follows immediately.
 const SHRINK_DELAY: Duration = Duration::from_secs(5);
 /// How long the minimum RTT is used as the link's RTT, as in BBR. Longer samples include the session's own queueing
 /// delay.
@@ -34,7 +34,8 @@ pub(crate) struct Budget(Mutex<WindowBudgetUsage>);
 
 struct WindowBudgetUsage {
     bytes: u64,
-    /// The sessions that want more than the usual window. Each is entitled to an equal share.
+    /// The number of sessions that need more than the default window. Each is entitled to an equal share of the growth
+    /// budget.
     sessions: u64,
 }
 

@@ -42,7 +42,7 @@ pub(in crate::pipeline) fn authorize_request(
     Ok(evaluate_policies(view.access_rules_for(PolicyTarget::Ingress(gateways), request.port), &request)?)
 }
 
-/// Authorizes an external connection whose bytes are passed on, as [`authorize_request`] does for requests.
+/// Authorizes an external connection that is forwarded as opaque bytes, as [`authorize_request`] does for requests.
 pub(in crate::pipeline) fn authorize_connection(
     connection: &Connection,
     server_name: Option<&str>,

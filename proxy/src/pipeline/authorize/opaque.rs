@@ -59,7 +59,8 @@ impl Connection {
         }
     }
 
-    /// Refuses a client's own TLS to a `port` that declares HTTP, if rules for its requests could not be applied.
+    /// Refuses TLS passthrough to an HTTP `port` that has routes, JWT rules or plug-ins, because encrypted requests
+    /// would bypass them.
     pub(in crate::pipeline) fn check_tls_passthrough(&self, port: u16) -> Result<(), Error> {
         if !self.inspects_requests(port) {
             return Ok(());
@@ -89,7 +90,7 @@ pub(in crate::pipeline) fn http_only_reason(port: u16) -> String {
     format!("port {port} takes only requests, because its appProtocol is HTTP: for TLS, declare it as https")
 }
 
-/// Checks a data plane's tunnel for opaque bytes to the `endpoints` of a service's `port`.
+/// Checks whether a peer data plane may open an opaque tunnel to the `endpoints` of a service's `port`.
 pub(super) fn check_bytes(
     connection: &Connection,
     (service, port): (&ServiceName, u16),

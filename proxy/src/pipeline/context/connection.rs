@@ -25,13 +25,13 @@ use crate::upstream::private::PrivateUpstream;
 /// The destinations that a connection's requests can have.
 #[derive(Clone)]
 pub(crate) enum ConnectionScope {
-    /// Any service or permitted external host, by the authority of each request.
+    /// Each request's authority selects the destination: any service, or a permitted external host.
     Authority,
-    /// One port of one service, whatever authority a request has.
+    /// All requests go to one port of one service, regardless of their authority.
     Port(ServiceName, u16, Extent),
-    /// External hosts by the authority of each request, on a connection that was redirected from this address.
+    /// Each request's authority selects an external host. Holds the redirected connection's original destination.
     Redirected(SocketAddr),
-    /// The ingress routes, with the result of the client's handshake.
+    /// The ingress routes select the destination. Holds the result of the client's handshake.
     Routes(Arc<IngressHandshake>),
     /// The service for which a data plane opened the session.
     Session(Arc<PeerSession>, InboundTarget),
@@ -92,7 +92,7 @@ impl Connection {
         }
     }
 
-    /// Returns the caller of `exchange`, or of opaque bytes, as policies see it.
+    /// Returns the caller as authorization policies see it. `exchange` is `None` for an opaque connection.
     pub(crate) fn identify_caller<'a>(&'a self, view: &'a View, exchange: Option<&'a Exchange>) -> Caller<'a> {
         let credential = match (&self.scope, &self.peer) {
             (ConnectionScope::Session(session, _), _) => PeerCredential::Federation(session.peer.id()),

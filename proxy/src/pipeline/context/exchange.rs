@@ -22,7 +22,8 @@ const ISTIO_METADATA: [&str; 3] = ["x-envoy-peer-metadata", "x-envoy-peer-metada
 
 /// A request, with the state that the stages attach to it.
 pub(crate) struct Exchange {
-    /// The request. `Host` has the authority as the client wrote it, in any version and form; HTTP/1.0 may have none.
+    /// The request. `Host` holds the authority that the client sent, regardless of HTTP version and request-target
+    /// form. It may be absent in HTTP/1.0.
     pub(crate) request: Request<RequestBody>,
     pub(crate) is_connect: bool,
     /// See [`PeerFields::is_tls`].
@@ -151,7 +152,7 @@ pub(crate) fn is_dry_run<B>(request: &Request<B>) -> bool {
     request.extensions().get::<IsDryRun>().is_some()
 }
 
-/// The authority of a dry run between data planes, in place of the service's.
+/// Returns the authority that marks a request between data planes as a dry run. It keeps only the port of `service`.
 pub(crate) fn dry_run_authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
     format!("{DRY_RUN_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
 }

@@ -21,7 +21,8 @@ pub(crate) struct Extensions {
     pub(crate) is_target_changed: bool,
 }
 
-/// A request's stream at one plug-in. The stream ends when this and both bodies are dropped.
+/// One plug-in's stream context for a request. It ends once this handle and the request and response bodies are all
+/// dropped.
 pub(crate) struct PluginStream {
     pub(crate) visit: Arc<PluginStreamState>,
     pub(crate) response: crate::plugins::link::Inbox,

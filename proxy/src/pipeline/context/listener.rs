@@ -53,7 +53,8 @@ impl OutboundPolicy {
         self == Self::RegistryOnly || view.egress.as_ref().is_some_and(|egress| egress.registry_only)
     }
 
-    /// Checks a call against the hosts of the workload's `Sidecar`. `hosts` returns the names of the called host.
+    /// Checks a call against the egress hosts of the workload's Istio `Sidecar` resource. `hosts` returns the
+    /// destination's host names.
     pub(crate) fn check_egress(
         self,
         plane: &DataPlane,

@@ -52,7 +52,7 @@ pub(crate) struct RequestRecord {
 #[derive(Default)]
 pub(crate) struct RequestPeer {
     pub(crate) cluster: Option<ClusterName>,
-    /// The workload pair that the request is counted in, if the other end is a data plane.
+    /// The metrics of the request's source and destination workloads, if the peer is a data plane.
     pub(crate) pair: Option<Arc<Pair>>,
     /// The address that the request was last sent to.
     pub(crate) upstream: Option<SocketAddr>,

@@ -11,8 +11,9 @@ pub enum Inbound {
     /// Peers of the federation, over mutual TLS.
     #[default]
     Strict,
-    /// Also plaintext connections to the application's ports, while clients migrate into the mesh. They are redirected
-    /// here; the original destination gives their port, and distinguishes them from peers.
+    /// Also accepts plaintext connections to the application's ports, while clients migrate into the mesh. These are
+    /// redirected to the inbound listener; their original destination gives the port, and distinguishes them from mesh
+    /// connections.
     Permissive,
 }
 
@@ -39,7 +40,8 @@ impl Workload {
         Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 4] }
     }
 
-    /// Returns this workload with its two addresses swapped, for the listener of the other family.
+    /// Returns this dual-stack workload with its IPv4 and IPv6 addresses swapped, for the other address family's
+    /// listener.
     pub(crate) fn in_other_family(self) -> Option<Self> {
         let address = self.other_address?;
         let application = if self.application == self.address { address } else { self.application };
@@ -68,7 +70,7 @@ pub enum InboundTarget {
     Gateway,
 }
 
-/// The port of the application beside this sidecar, from which a connection was redirected.
+/// The local application port that was the original destination of a redirected connection.
 pub(crate) struct ApplicationPort {
     /// The services that are known to be on the port.
     pub(crate) services: Vec<ServiceName>,

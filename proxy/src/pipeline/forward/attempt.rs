@@ -44,7 +44,7 @@ pub(super) struct Attempt<'a> {
     pub(super) suspicion: &'a Suspicion,
 }
 
-/// The destination of an attempt that has ended, and the workload pair that it is counted in.
+/// A finished attempt's destination, and the metrics of its source and destination workloads.
 type CompletedAttempt = (Pick, Option<Arc<Pair>>);
 
 impl Attempt<'_> {

@@ -202,7 +202,7 @@ fn close_conditions(
     CloseConditions { idle: service.traffic_policy(port.port).tcp.idle_timeout, abort }
 }
 
-/// Opens the stream at one upstream. An overdue answer is reported to `suspicion`.
+/// Opens the tunnel to one upstream. If the response is overdue, reports the stall through `suspicion`.
 async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,

@@ -44,7 +44,7 @@ impl<'a, S> WatchedClient<'a, S> {
         Self { client, unanswered: Some(pick), session, kind, has_sent: false, has_ended: false, waits_since }
     }
 
-    /// Records that the server's side has ended, if the client was still waiting for its first bytes.
+    /// Records the attempt's outcome when the server ends the connection while the client still awaits its first bytes.
     fn record_unanswered(&mut self, ending: AttemptOutcome) {
         let is_new = |pick: &Pick| !self.has_ended && pick.waiting_since().elapsed() < REJECTION_WINDOW;
         if let Some(pick) = self.unanswered.take_if(|pick| self.waits_since.is_some() || is_new(pick)) {

@@ -63,7 +63,7 @@ impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
         Self { suspicions, earlier: None }
     }
 
-    /// Waits for the end of the earlier attempt, if there is one, and returns it if it has a response.
+    /// Waits for the earlier attempt of a hedged call, if any. Returns its result only if it got a response.
     async fn response(&mut self) -> Option<F::Output> {
         let ended = self.earlier.as_mut()?.await;
         self.earlier = None;
@@ -72,7 +72,7 @@ impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
 }
 
 impl<'a> Attempts<'a> {
-    /// Begins a call, which adds a fraction of a retry to the service's budget.
+    /// Starts a call, and deposits a fraction of a retry token in the service's retry budget.
     pub(crate) fn new(
         destinations: Destinations<'a>,
         call: BalancerContext<'a>,
@@ -93,8 +93,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Runs the attempts that `start` makes until one ends, and returns its result, which the caller has to record. `None`
-    /// if no attempt is left.
+    /// Runs attempts created by `start` until one completes, and returns its result. The caller must record that
+    /// result. `None` if the attempts are exhausted.
     pub(crate) async fn next<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
         &mut self,
         hedged: &mut HedgeState<'s, F>,
@@ -200,8 +200,8 @@ impl<'a> Attempts<'a> {
         found
     }
 
-    /// Records the end of an attempt for outlier detection. A destination that has already failed this request is only
-    /// charged if it is on trial.
+    /// Records an attempt's outcome for outlier detection. A destination's repeated failure within one request is
+    /// ignored, unless the attempt tests its recovery from an ejection.
     pub(crate) fn record_ending(&self, pick: &Pick, ending: AttemptOutcome) {
         let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
         // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
@@ -227,7 +227,7 @@ impl<'a> Attempts<'a> {
         self.step(AttemptEvent::Failed(Box::new(failure)));
     }
 
-    /// Records a response that the route's `retry` lists. Returns whether another attempt may follow.
+    /// Records a response that the route's retry policy marks as retriable. Returns whether another attempt may follow.
     pub(crate) fn record_retriable_response(&mut self, pick: &Pick) -> bool {
         self.tried.record_failed(pick, true);
         self.avoid_standbys(pick);

@@ -17,7 +17,8 @@ const UNRESPONSIVE_TIME_MIN: Duration = Duration::from_secs(3);
 /// Once calls of this many kinds were abandoned, a call of any kind may be the probe, because URL paths that contain
 /// object names never repeat.
 const ANY_PROBE_KINDS_MIN: u32 = 4;
-/// The pause after the first probe. It doubles, so that few long polls leave their cluster.
+/// The initial interval between probes, which are calls diverted to another destination to detect a hang. It doubles
+/// each time, so that few long polls are diverted to other clusters.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// For this long after its last abandoned call, a destination receives no probes, because it would respond no sooner
@@ -104,7 +105,7 @@ impl AbandonedCalls {
         (self.next_probe, self.pause) = (now + self.pause, (2 * self.pause).min(PROBE_PAUSE_MAX));
     }
 
-    /// Whether a probe that was answered after `took` proves that the destination hangs.
+    /// Whether the destination is proven to hang, given that another destination answered a probe call in `took`.
     pub(super) fn is_hang_proven(&self, took: Duration) -> bool {
         self.is_decisive && took < self.longest_wait
     }

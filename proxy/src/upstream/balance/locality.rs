@@ -58,7 +58,7 @@ pub struct PortBalancer {
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
     generation: AtomicU64,
-    /// A bit for each [`CallKind`] of connections on which the server has spoken first.
+    /// One bit per [`CallKind`], set if the server has sent data first on a connection of that kind.
     server_first_kinds: AtomicU64,
     budget: Mutex<RetryTokens>,
     /// The authority of each port, as used between data planes.
@@ -191,7 +191,8 @@ impl PortBalancer {
         Some(probe)
     }
 
-    /// Chooses a destination from `open` that is on the same level as `pick`, and in its cluster if clusters are compared.
+    /// Chooses a destination from `open` at the same priority level as `pick`. If failover by comparison applies, it
+    /// must also be in the same cluster.
     #[must_use]
     pub(super) fn pick_open(
         self: &Arc<Self>,

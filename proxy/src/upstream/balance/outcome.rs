@@ -92,7 +92,8 @@ impl AttemptOutcome {
                 400..=499 | 501 => HealthOutcome::Declined,
                 _ => HealthOutcome::Healthy,
             },
-            // By their HTTP counterparts in `google/rpc/code.proto`: DEADLINE_EXCEEDED and UNAVAILABLE are 504 and 503.
+            // Classify gRPC codes by their HTTP equivalents in `google/rpc/code.proto`: DEADLINE_EXCEEDED is 504, and
+            // UNAVAILABLE is 503.
             Self::Grpc(4 | 14) => HealthOutcome::Failed(FailureKind::GatewayError),
             // UNKNOWN, INTERNAL and DATA_LOSS are 500.
             Self::Grpc(2 | 13 | 15) => HealthOutcome::Failed(FailureKind::ServerError),

@@ -72,7 +72,7 @@ enum OutlierState {
     Trial {
         until: Instant,
     },
-    /// The trial's response has begun. It may be a stream that lasts for hours.
+    /// The test request after an ejection has started to get a response, which may stream for hours.
     Probation,
 }
 
@@ -139,7 +139,7 @@ impl OutlierRecord {
         }
     }
 
-    /// Records the beginning of a response. True if the destination gets all requests again.
+    /// Records the start of a response. Returns whether this readmits an ejected destination.
     pub fn record_response_start(&mut self) -> bool {
         self.abandoned_calls = None;
         match self.state {
@@ -150,7 +150,7 @@ impl OutlierRecord {
         true
     }
 
-    /// Records a response that has ended well. True if the destination gets all requests again.
+    /// Records a successfully completed response. Returns whether this readmits an ejected destination.
     pub fn record_success(&mut self) -> bool {
         let is_back = self.record_response_start();
         if matches!(self.state, OutlierState::Healthy | OutlierState::Probation) {
@@ -171,8 +171,8 @@ impl OutlierRecord {
         is_back
     }
 
-    /// Records that a TCP connection has opened soon after a failure. The failure stays on record, because the application
-    /// may reset each connection that it accepts.
+    /// Records a successful TCP connect soon after a failure, and returns whether it readmits an ejected destination.
+    /// The failure is not cleared, because the application may reset each connection that it accepts.
     pub(super) fn record_opened_after_failure(&mut self) -> bool {
         self.is_on_trial() && self.probe_latency.is_none() && self.record_response_start()
     }
@@ -205,8 +205,8 @@ impl OutlierRecord {
         self.abandoned_calls.as_mut()
     }
 
-    /// Records that another destination has answered a probe after `took`. Returns the duration of the ejection that it
-    /// caused, if any.
+    /// Records that another destination answered a probe call in `took`. If that proves that this destination hangs,
+    /// ejects it and returns the ejection's duration.
     pub(super) fn record_probe(&mut self, took: Duration, policy: &OutlierDetection, now: Instant) -> Option<Duration> {
         self.abandoned_calls.take_if(|silence| silence.is_hang_proven(took))?;
         self.probe_latency = Some(took);

@@ -16,8 +16,8 @@ pub(crate) enum FirstMessage {
     None,
     /// The peer's HTTP/2 settings.
     Settings,
-    /// A refusal of the session: an alert about a handshake or a certificate, or a clean closure, before any other message. The peer
-    /// has read no request, or it would have sent its settings first.
+    /// The peer refused the session: its first message was a TLS alert about the handshake or a certificate, or a clean
+    /// close. It cannot have read a request, because it would have sent its SETTINGS first.
     Refusal,
 }
 
@@ -64,7 +64,7 @@ impl<S: AsyncRead + Unpin> FirstMessageStream<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for FirstMessageStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // A further read shows that the first bytes were processed: HTTP/2's settings apply from then on.
+        // A second read means that the HTTP/2 layer has processed the first bytes, so the peer's SETTINGS now apply.
         if self.has_read {
             self.report(FirstMessage::Settings);
         }
@@ -83,7 +83,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstMessageStream<S> {
 fn is_refusal(read: &io::Result<()>) -> bool {
     let Err(error) = read else { return true };
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    // Other alerts prove no refusal: they may follow SETTINGS in the same read, which TLS then does not return.
+    // Only handshake alerts prove a refusal. Another alert may arrive together with SETTINGS, in which case the TLS
+    // layer returns only the error.
     let about_handshakes = [
         AlertDescription::HandshakeFailure,
         AlertDescription::BadCertificate,

@@ -107,7 +107,8 @@ impl OutboundMoves {
         ways
     }
 
-    /// Returns a connection on which the peer has confirmed the move, and its address.
+    /// Opens a new connection for a migrating session. Returns it with its address once the peer has confirmed the
+    /// migration.
     async fn open(&self, MoveOffer { secret, sidecar }: MoveOffer) -> io::Result<(TunableStream, SocketAddr)> {
         let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
         let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());

@@ -165,7 +165,8 @@ impl SessionLiveness {
                 } else if silence.lasted >= patience {
                     self.record_stall(PeerStall::new(silence.since, patience));
                 }
-                // The first message follows the verification of our certificate, and so belongs to the handshake.
+                // Use the dial timeout until the peer's first message arrives, because the peer may still be verifying
+                // our certificate.
                 let most =
                     if *first_message.borrow() == FirstMessage::None { DIAL_TIMEOUT } else { SESSION_LIVENESS_TIMEOUT };
                 if silence.lasted >= most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -187,7 +188,8 @@ impl SessionLiveness {
         }
     }
 
-    /// Waits until an open stream needs a ping. Responses count as answers meanwhile.
+    /// Waits until a liveness ping is due for an open stream. Responses received meanwhile also prove that the peer is
+    /// alive.
     async fn wait_until_ping_due(
         &self,
         path: &PathLiveness,

@@ -36,7 +36,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Session {
     sender: Mutex<Sender>,
     peer: Arc<TlsPeer>,
-    /// [`LiveIdentity::renewals`](isthmus_identity::LiveIdentity::renewals) when it was opened.
+    /// The number of certificate renewals ([`LiveIdentity::renewals`](isthmus_identity::LiveIdentity::renewals)) when
+    /// the session was opened.
     renewals: u64,
     /// The peer's first message: whether it accepted the session.
     pub(super) first_message: watch::Receiver<FirstMessage>,

@@ -16,9 +16,9 @@ use crate::upstream::stall::PathLiveness;
 #[derive(Default)]
 pub(super) struct SessionSlot {
     pub(super) sessions: Vec<Arc<Session>>,
-    /// The dials in progress. Requests share the first, unless each gets a session of its own.
+    /// The dials in progress. Requests share the first dial, unless each request needs a dedicated session.
     pub(super) dials: Vec<watch::Receiver<DialState>>,
-    /// When the service last had a long stream. Set for a destination in another cluster.
+    /// When the service last had a bulk transfer. Set only for a destination in another cluster.
     last_long_stream: Option<Arc<LastLongStream>>,
 }
 
@@ -125,7 +125,7 @@ impl SessionSlots {
         self.paths.get(&destination.path())?.upgrade()
     }
 
-    /// The slowest of the last handshakes through the relays of a destination's cluster.
+    /// Returns the longest recent handshake time among the relays to the destination's cluster.
     pub(super) fn relayed_handshake(&self, destination: &Upstream, key: &UpstreamKey) -> Option<Duration> {
         let (Upstream::Remote { backend, .. }, UpstreamKey::Remote(cluster, _, selection)) = (destination, key) else {
             return None;

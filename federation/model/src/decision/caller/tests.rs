@@ -101,7 +101,8 @@ fn only_local_or_listed_gateways_and_istio_ingress_are_trusted_forwarders() {
 
 #[test]
 fn each_policy_source_field_admits_only_matching_callers() {
-    // The callers that pass ALLOW, ALLOW with the negated field, DENY, and DENY with the negated field.
+    // `expected` lists the admitted callers, one letter each, for four policies: ALLOW, ALLOW with the negated field,
+    // DENY, and DENY with the negated field.
     for (field, value, expected) in [
         ("principals", "*", ["wlrsft", "", "a", "wlrsft"]),
         ("principals", "us.acme.mesh/*", ["wlsft", "r", "arexy", "wlsft"]),

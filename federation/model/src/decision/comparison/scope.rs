@@ -7,7 +7,8 @@ use crate::name::ClusterName;
 use crate::service::TrafficClaim;
 use crate::view::{ClusterSteering, Service};
 
-/// The maximum number of clusters tried as receivers, nearest first. If all are bad, the fault is not regional.
+/// The maximum number of clusters tried as failover targets, nearest first. If all of them are degraded, the fault is
+/// not regional, so trying more would not help.
 const RECEIVERS_MAX: usize = 4;
 
 /// Returns the service including its alternative clusters, or `None` if failover by comparison does not apply to
@@ -31,7 +32,7 @@ fn claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
         .filter_map(|standing| standing.claim)
 }
 
-/// Whether any export's priority applies.
+/// Whether any cluster exports the service with a failover priority that applies to `port`.
 #[must_use]
 pub fn has_priorities(service: &Service, port: u16) -> bool {
     claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_)))
@@ -66,7 +67,7 @@ fn serving_clusters(plan: &LocalityPlan) -> impl Iterator<Item = Option<&Cluster
     plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters)
 }
 
-/// Returns the clusters of `plan` that may get moved calls, nearest first: no standby, and none that is evacuated.
+/// Returns the eligible failover targets in `plan`, nearest first. Standby and evacuated clusters are excluded.
 #[must_use]
 pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
     let present =

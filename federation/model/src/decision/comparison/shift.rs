@@ -1,4 +1,5 @@
-//! The share of a suspect group's calls that goes to one other group, as a function of the results of both.
+//! Controls the share of calls that moves from a cluster suspected of being degraded to one failover target, based on
+//! the call results of both.
 //!
 //! | phase | finding | next |
 //! | --- | --- | --- |
@@ -9,57 +10,59 @@
 //! | moving | they are good, or no worse than the other group's | the share shrinks; at 0, resting |
 //! | resting | the rest is over, or the suspect has become worse still | trial |
 //!
-//! An overloaded group thus keeps as many calls as it answers in time. "Near" is the suspect, and "far" the other group.
+//! An overloaded cluster thus keeps as many calls as it answers in time. In names, `near` is the suspect cluster, and
+//! `far` the failover target.
 
 use super::tally::{TOLERATED_COST, Tally, TallyWindow};
 use super::{Group, MovedTraffic};
 
-/// The initial share of calls for a first trial, and for a retry after an unsuccessful trial. The share grows while the
-/// far group's results look better.
+/// The initial share of calls sent to test a failover target: in a first trial, and after an unsuccessful trial. The
+/// share grows while the target's results look better.
 const TRIAL_SHARE: f64 = 0.2;
 const TRIAL_SHARE_MIN: f64 = 0.04;
-/// A trial that is still inconclusive after this many calls ends.
+/// The number of calls after which an inconclusive trial of a failover target ends.
 const TRIAL_CALLS_MAX: f64 = 200.0;
 /// The minimum and maximum duration of an inconclusive trial. The minimum lets slow calls finish.
 const TRIAL_SECS_MIN: f64 = 6.0;
 const TRIAL_SECS_MAX: f64 = 300.0;
-/// The minimum number of bad calls for a decision, because the z-test assumes a large sample.
+/// The minimum number of failed or slow calls for a failover decision, because the z-test assumes a large sample.
 const BAD_CALLS_MIN: f64 = 4.0;
-/// A group is better if its mean cost is below this fraction of the suspect's.
+/// The failover target is considered better if its mean cost per call is below this fraction of the degraded cluster's.
 const BETTER_COST_RATIO: f64 = 0.75;
 /// The z-scores of the cost difference that are needed to start moving calls, and to keep moving them.
 const Z_SCORE_PROVEN: f64 = 3.0;
 const Z_SCORE_LIKELY: f64 = 1.5;
 const TRIAL_BACKOFF_SECS: f64 = 4.0;
 const TRIAL_BACKOFF_SECS_MAX: f64 = 30.0;
-/// The time between changes of the share while moving.
+/// The interval between adjustments of the traffic share during a failover.
 const STEP_SECS: f64 = 0.25;
-/// The controller's gain (change in the logarithm of the suspect's share per unit of cost), and the most calls per
-/// second that it considers. Higher values would change the share faster than a queue reacts.
+/// The controller's gain (change in the logarithm of the degraded cluster's traffic share per unit of call cost), and
+/// the maximum number of calls per second that it considers. Higher values would change the share faster than a
+/// server's queue reacts.
 const EVIDENCE_WEIGHT: f64 = 2.5;
 const EVIDENCE_RATE_MAX: f64 = 5.0;
-/// The minimum share that the suspect keeps so that its recovery is detected: if it fails all calls, and if it fails
-/// none.
+/// The minimum traffic share that a degraded cluster keeps, so that its recovery can be detected. The first value
+/// applies if it fails all calls, the second if it is only slow.
 const KEPT_SHARE_IF_FAILING: f64 = 0.006;
 const KEPT_SHARE_IF_SLOW: f64 = 0.02;
-/// The failback rates, as the share that returns to the suspect per second: the maximum, the rate just after bad
-/// results, and the rate without any results.
+/// The failback rates, as the traffic share that returns to the degraded cluster per second: the maximum, the rate just
+/// after failed or slow calls, and the rate without any call results.
 const FAILBACK_RATE_MAX: f64 = 0.1;
 const FAILBACK_RATE_SLOW: f64 = 0.02;
 const FAILBACK_RATE_NO_RESULTS: f64 = 0.001;
 const SLOW_FAILBACK_SECS: f64 = 15.0;
-/// Failback runs at full speed until the suspect has `FAST_FAILBACK_SHARE`, or `FAST_FAILBACK_RATIO` times the share at
-/// which it last degraded.
+/// Failback runs at full speed until the recovering cluster gets `FAST_FAILBACK_SHARE` of the traffic, or
+/// `FAST_FAILBACK_RATIO` times the share at which it last degraded.
 const FAST_FAILBACK_SHARE: f64 = 0.35;
 const FAST_FAILBACK_RATIO: f64 = 0.7;
-/// A group is considered to be queueing once its responses have been late for this long.
+/// A cluster is considered to be queueing requests once its responses have been late for this long.
 const QUEUEING_SECS: f64 = 0.2;
-/// After the share is cut, its growth rate recovers over this period.
+/// After an overloaded failover target's share is cut, the share's growth rate returns to normal over this period.
 const GROWTH_RECOVERY_SECS: f64 = 120.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum ShiftPhase {
-    /// Trial calls are being sent. Holds the trial's initial share.
+    /// Some calls are sent to the failover target to test it. Holds their initial share.
     Trial(f64),
     Moving,
     Resting,
@@ -70,36 +73,38 @@ pub(super) struct Shift {
     pub(super) from: Group,
     pub(super) to: Group,
     share: f64,
-    /// The gap until the next call to the group with the smaller share, in units of the mean gap between such calls.
+    /// A countdown to the next call to whichever cluster has the smaller traffic share. 1.0 is the mean gap between
+    /// such calls.
     minority_call_gap: Option<f64>,
     phase: ShiftPhase,
     /// The start time of the latest `Trial` or `Resting` phase.
     since: f64,
     rest_secs: f64,
     cut_at: f64,
-    /// The lowest lateness cost seen at the far group, which is attributed to network distance.
+    /// The lowest latency penalty seen at the failover target. It is attributed to network distance, not to load.
     least_lateness: f64,
     results: Results,
 }
 
-/// The results of calls that began after the trial started. Earlier calls would bias the sample: they made the group
-/// suspect, and their slow calls have had longer to finish.
+/// The results of calls that began after the failover trial started. Earlier calls would bias the sample: they
+/// triggered the trial, and the slow ones among them have had longer to finish.
 #[derive(Debug, Default)]
 struct Results {
-    /// The results of the near and the far group during the trial.
+    /// The call results of the degraded cluster and of the failover target during the trial.
     trial: (Tally, Tally),
     near: TallyWindow<60, 1_000>,
     far: TallyWindow<100, 2_000>,
-    /// The near group's results since the share was last adjusted.
+    /// The degraded cluster's call results since the traffic share was last adjusted.
     step: Tally,
     stepped_at: f64,
-    /// The far group's results since the share was last cut. This window is long enough to detect failures;
+    /// The failover target's call results since its share was last cut. This window is long enough to detect failures;
     /// `far_latest` is short enough to detect queueing early.
     far_since_cut: TallyWindow<40, 1_000>,
     far_latest: TallyWindow<6, 200>,
     /// The time since which the calls in `far_latest` have been late.
     late_since: Option<f64>,
-    /// The share that the near group had when it last turned bad, and the time of its last bad step.
+    /// The original cluster's traffic share when it last degraded. `bad_at` is the last time that its results called
+    /// for a lower share.
     degraded_at_share: Option<f64>,
     bad_at: f64,
 }
@@ -129,9 +134,9 @@ impl Shift {
         self.phase == ShiftPhase::Moving
     }
 
-    /// Returns whether the next call goes to the far group. The gaps between such calls have 50 % jitter: independent
-    /// draws would cause bursts that make a busy group queue, and a fixed pattern could align with the client's
-    /// requests.
+    /// Returns whether the next call goes to the failover target. The gaps between such calls have 50 % jitter:
+    /// independent random draws would cause bursts that queue up at a busy cluster, and a fixed pattern could align
+    /// with the client's requests.
     pub(super) fn takes_next_call(&mut self, random: f64) -> bool {
         let due = self.minority_call_gap.get_or_insert(random);
         *due -= self.share.min(1.0 - self.share);
@@ -142,12 +147,13 @@ impl Shift {
         is_rare == (self.share < 0.5)
     }
 
-    /// Whether the far group may take more calls.
+    /// Whether the failover target may take more calls: the shift is active, and its share was not cut recently.
     pub(super) fn has_room(&self, now: f64) -> bool {
         !self.is_resting() && now > self.cut_at + TRIAL_BACKOFF_SECS_MAX
     }
 
-    /// Starts another trial if one is due, and returns whether it did. `recent` holds the suspect's results.
+    /// Starts another trial of the failover target if one is due, and returns whether it did. `recent` holds the
+    /// degraded cluster's call results.
     pub(super) fn restart_trial_if_due(&mut self, recent: &Tally, now: f64) -> bool {
         let is_worse = recent.z_score_above(&self.results.near.tally) >= Z_SCORE_PROVEN
             && self.results.near.tally.mean() < BETTER_COST_RATIO * recent.mean();
@@ -201,10 +207,10 @@ impl Shift {
         let far = self.results.trial.1.with_refusals_beyond(&near);
         let is_better = far.mean() < BETTER_COST_RATIO * near.mean();
         let certainty = if is_better && far.calls >= 3.0 { near.z_score_above(&far) } else { 0.0 };
-        // If the near group fails every call, moving cannot make things worse, so skip the gradual ramp-up.
+        // If the degraded cluster fails every call, failing over cannot make things worse, so skip the gradual ramp-up.
         let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad_calls() == 0.0 && self.has_room(now);
-        // A growing queue or a low call rate delays a significant result. Meanwhile, raise the share of a far group
-        // that has no bad calls.
+        // A growing queue or a low call rate delays a statistically significant result. Meanwhile, raise the failover
+        // target's share if it has no failed or slow calls.
         let is_unrivalled = (near.bad_calls() >= near.total() || certainty >= Z_SCORE_LIKELY && now > self.since + 2.0)
             && far.calls >= 3.0
             && far.bad_calls() == 0.0;
@@ -246,7 +252,8 @@ impl Shift {
 
     fn cut_share(&mut self, now: f64) {
         if self.share <= TRIAL_SHARE_MIN {
-            // The share is already minimal, so stop. A later trial shows whether so few calls overloaded the far group.
+            // The share cannot be cut further, so stop the failover. A later trial shows whether so few calls really
+            // overloaded the target.
             return self.rest(true, now);
         }
         let rise = (self.results.far_latest.tally.lateness() - self.least_lateness).max(0.0);
@@ -261,8 +268,8 @@ impl Shift {
         results.stepped_at = now;
         let near = results.near.tally;
         let far = results.far.tally.with_refusals_beyond(&near);
-        // Slow the failback near the share that last overloaded the group: at full speed, all callers would overshoot
-        // together.
+        // Slow the failback as it approaches the share that last overloaded the cluster: at full speed, all callers
+        // would overshoot together.
         let kept = 1.0 - self.share;
         let speed = if kept < results.degraded_at_share.map_or(FAST_FAILBACK_SHARE, |kept| FAST_FAILBACK_RATIO * kept) {
             FAILBACK_RATE_MAX
@@ -270,7 +277,8 @@ impl Shift {
             (FAILBACK_RATE_SLOW * ((now - results.bad_at) / SLOW_FAILBACK_SECS).powi(2))
                 .clamp(FAILBACK_RATE_SLOW, FAILBACK_RATE_MAX)
         };
-        // Each call is evidence for one of two claims: the group is as bad as it has been, or as good as the other.
+        // The cost threshold between two hypotheses: the cluster is still degraded, or it is now as good as the
+        // failover target.
         let between = far.mean() + ((near.mean() - far.mean()) / 2.0).max(2.0 * TOLERATED_COST);
         // Give good results less weight at low call rates: such callers pool their results, so one lucky streak would
         // make them all fail back.
@@ -285,7 +293,8 @@ impl Shift {
             }
             results.bad_at = now;
         }
-        // A recovery takes more calls to show if the far group has bad calls too.
+        // Leave the degraded cluster more traffic if the failover target's results are noisy, because detecting a
+        // recovery then needs more samples.
         let kept_min = KEPT_SHARE_IF_SLOW
             + (KEPT_SHARE_IF_FAILING - KEPT_SHARE_IF_SLOW) * near.per_call(near.failed)
             + far.variance() / 4.0;
@@ -297,27 +306,27 @@ impl Shift {
         }
     }
 
-    /// Whether the far group's last calls were late, and later than its distance explains.
+    /// Whether the failover target's recent responses were slower than its network distance explains.
     fn is_late(&self) -> bool {
         let (last, near) = (self.results.far_latest.tally, self.results.near.tally);
-        // Tolerate more lateness at the far group the more calls the near group fails.
+        // The higher the degraded cluster's failure rate, the more latency is tolerated at the failover target.
         let tolerated = TOLERATED_COST + 0.2 * near.per_call(near.failed).powi(4);
         last.late >= (0.7 * last.calls).max(3.0) && last.lateness() > 2.0 * self.least_lateness + tolerated
     }
 
-    /// Whether the far group's responses have been late for [`QUEUEING_SECS`]. This excludes a pause, as for garbage
-    /// collection, after which all late calls end at once.
+    /// Whether the failover target's responses have been late for [`QUEUEING_SECS`]. A pause, as for garbage
+    /// collection, does not qualify, because all its late calls end at once.
     fn is_queueing(&self) -> bool {
         self.results.late_since.is_some_and(|since| self.results.far_latest.updated_at >= since + QUEUEING_SECS)
     }
 
-    /// Whether the far group fails more calls than during its trial. It may still be better for the moved calls, but
-    /// the extra load harms its own callers.
+    /// Whether the failover target fails more calls than during its trial. It may still be better for the moved calls,
+    /// but the extra load harms its own callers.
     fn is_failing(&self) -> bool {
         let Results { trial, far_since_cut, near, .. } = &self.results;
         let [before, lately] = [trial.1, far_since_cut.tally].map(|far| far.with_refusals_beyond(&near.tally));
-        // Recheck the gain, because the trial may have succeeded by chance. The floor from the trial keeps the failback
-        // to a recovered near group gradual.
+        // Recheck that the failover target is better, because the trial may have succeeded by chance. The threshold has
+        // a lower bound, so that failback stays gradual when the original cluster recovers.
         let has_lost_gain =
             lately.calls >= 20.0 && lately.mean() > (BETTER_COST_RATIO * near.tally.mean()).max(trial.0.mean() / 4.0);
         let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { Z_SCORE_PROVEN };

@@ -7,14 +7,14 @@ use std::ops::AddAssign;
 
 use super::BASELINE_ADAPTATION_SECS;
 
-/// The mean cost up to which no calls are moved: two failures in a hundred calls.
+/// The mean cost per call that is tolerated without a failover. It equals a failure rate of 2 %.
 pub(super) const TOLERATED_COST: f64 = 0.02;
 /// A response is late if it takes twice the usual latency, and at least this much longer than usual. Smaller delays are
 /// common on busy machines, and do not justify the cost of cross-region traffic.
 const LATENESS_MARGIN_SECS: f64 = 0.2;
 /// The number of responses that a latency class needs before any response is classified as late.
 const BASELINE_SAMPLES_MIN: u8 = 4;
-/// The number of answers after which the usual latency changes from a plain mean to a moving average.
+/// The number of responses after which the latency baseline changes from a plain mean to a moving average.
 const MOVING_AVERAGE_SAMPLES_MIN: u8 = 16;
 
 /// The result of a call.
@@ -25,12 +25,12 @@ pub enum CallOutcome {
     Answered(Option<f64>),
     /// The client cancelled the call after this many seconds.
     Abandoned(f64),
-    /// The client may be to blame, as with 404 and 429.
+    /// The server refused the call with an error that may be the client's fault, such as 404 or 429.
     Refused,
     /// The server closed the connection without sending data. This is a failure only if such calls usually get a
     /// response.
     Closed,
-    /// The server is to blame.
+    /// The call failed because of a server-side error.
     Failed,
 }
 
@@ -41,7 +41,7 @@ pub struct Tally {
     pub calls: f64,
     /// The calls that failed.
     pub failed: f64,
-    /// The calls that were late.
+    /// The number of calls that exceeded the latency limit.
     pub late: f64,
     /// The sum of the calls' costs.
     pub cost: f64,
@@ -121,12 +121,12 @@ impl Tally {
         (self.per_call(self.squares) - self.mean().powi(2)).max(0.0)
     }
 
-    /// The typical cost of a bad call.
+    /// Returns the typical cost of a failed or slow call; 1 if there was none.
     pub(super) fn cost_of_bad(&self) -> f64 {
         if self.cost > 0.0 { self.squares / self.cost } else { 1.0 }
     }
 
-    /// The part of the mean cost that late answers cause.
+    /// Returns the part of the mean cost that is due to slow responses rather than failures.
     pub(super) fn lateness(&self) -> f64 {
         self.per_call(self.cost - self.failed).max(0.0)
     }
@@ -136,14 +136,14 @@ impl Tally {
         Self { late: 0.0, cost: self.failed, squares: self.failed, ..*self }
     }
 
-    /// Whether the mean cost is three standard errors above `mean`, with at least three bad calls.
+    /// Whether the mean cost is three standard errors above `mean`, with at least three failed or slow calls.
     pub(super) fn exceeds(&self, mean: f64) -> bool {
         let expected = mean * self.calls;
         self.bad_calls() >= 3.0 && self.cost > expected + 3.0 * (expected * self.cost_of_bad()).sqrt()
     }
 
-    /// By how many standard errors the mean cost is above that of `other` (a two-sample z-test with pooled variance).
-    /// 0 if the difference is tolerated.
+    /// Returns the number of standard errors by which the mean cost exceeds that of `other` (a two-sample z-test with
+    /// pooled variance). Returns 0 if the difference is within the tolerance.
     pub(super) fn z_score_above(&self, other: &Self) -> f64 {
         let (mut both, difference) = (*self, self.mean() - other.mean());
         both += other;
@@ -154,8 +154,9 @@ impl Tally {
         difference / (variance * (self.calls.recip() + other.calls.recip())).sqrt()
     }
 
-    /// Returns the tally with refusals above the rate of `other` added as failures: a cluster that denies this caller,
-    /// or sheds load with 429, is fast but no better. The fewer responses `other` has, the more refusals are tolerated.
+    /// Returns a copy in which refusals beyond the refusal rate of `other` are failures. Otherwise a cluster that
+    /// quickly denies this caller, or sheds load with 429, would look better. The fewer responses `other` has, the more
+    /// refusals are tolerated.
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
         let expected = self.total() * (other.refused + 1.0) / (other.total() - other.failed + 1.0);
         let mut all =
@@ -169,7 +170,7 @@ impl Tally {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TallyWindow<const CALLS: u32, const MILLIS: u32> {
     pub(super) tally: Tally,
-    /// The time of the last results.
+    /// The time at which results were last added.
     pub(super) updated_at: f64,
 }
 
@@ -187,7 +188,8 @@ impl<const CALLS: u32, const MILLIS: u32> TallyWindow<CALLS, MILLIS> {
     }
 }
 
-/// The usual latency of each kind of call, so that long polls and slow paths are not late.
+/// A latency baseline for each class of call, so that long polls and normally slow URL paths are not classified as
+/// late.
 #[derive(Debug, Default)]
 pub(super) struct LatencyBaselines(Vec<LatencyBaseline>);
 
@@ -202,7 +204,8 @@ struct LatencyBaseline {
 }
 
 impl LatencyBaselines {
-    /// The seconds after which an answer is late.
+    /// Returns the latency in seconds above which a response of this class is late. `None` if there are too few
+    /// samples.
     pub(super) fn limit(&self, kind: u8) -> Option<f64> {
         let usual = self.0.iter().find(|usual| usual.kind == kind && usual.answers >= BASELINE_SAMPLES_MIN)?;
         Some(usual.seconds + usual.seconds.max(LATENESS_MARGIN_SECS))
@@ -218,7 +221,7 @@ impl LatencyBaselines {
         let elapsed = (now - std::mem::replace(&mut usual.updated_at, now)).max(0.0);
         if is_healthy || usual.answers < BASELINE_SAMPLES_MIN {
             usual.answers = (usual.answers + 1).min(MOVING_AVERAGE_SAMPLES_MIN);
-            // Timely answers soon outweigh the first ones, which a cold start may have delayed.
+            // Adapt quickly to on-time responses, because a cold start may have inflated the first samples.
             let memory = if is_late {
                 BASELINE_ADAPTATION_SECS
             } else {

@@ -6,7 +6,7 @@ use super::*;
 const GOOD: CallOutcome = CallOutcome::Answered(Some(0.02));
 const SLOW: CallOutcome = CallOutcome::Answered(Some(1.0));
 
-/// A caller that makes 40 calls a second, with three groups that have been healthy so far.
+/// A caller that makes 40 calls a second to a service in three clusters, all healthy so far.
 struct Caller {
     comparison: Comparison,
     groups: Vec<Group>,
@@ -23,7 +23,7 @@ impl Caller {
         caller
     }
 
-    /// Returns each group's percentage of the calls.
+    /// Makes calls for `seconds`, and returns the percentage that each cluster received.
     fn run(&mut self, seconds: u32, outcomes: [CallOutcome; 3]) -> [u32; 3] {
         let mut calls = [0; 3];
         for _ in 0..40 * seconds {

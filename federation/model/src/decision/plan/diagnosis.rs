@@ -54,7 +54,8 @@ pub fn cluster_shares(service: &Service, port: u16, own: &ClusterName) -> BTreeM
     shares
 }
 
-/// Says why a call finds no instance. `called` is the part of the `whole` service that it may reach.
+/// Explains why no instance is available for a call. `called` is the subset of the `whole` service that the call may
+/// reach.
 #[must_use]
 pub fn why_no_instance(called: &Service, whole: &Service) -> String {
     let name = &called.name;

@@ -34,7 +34,8 @@ enum DeclarationState {
 }
 
 impl DeclarationHistory {
-    /// The history of a gateway that starts with `configured`, and had `stored` at its last start.
+    /// Builds the history at gateway startup, from the history `stored` at the previous start and the currently
+    /// `configured` declaration.
     #[must_use]
     pub fn at_start(stored: Option<Self>, configured: Option<Declaration>) -> Self {
         match stored {

@@ -22,9 +22,9 @@ use crate::value::digest::Digest;
 /// Whether a gateway discards its registry automatically or on an operator's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejoinMode {
-    /// The gateway decides by itself. The merge must not lose any revocation or restriction.
+    /// The gateway rejoins automatically, but only if the merge preserves every revocation of a key or a right.
     Automatic,
-    /// An operator decides. Changes that conflict with the new registry are dropped.
+    /// An operator orders the rejoin. Changes that conflict with the new registry are dropped.
     Operator,
 }
 
@@ -40,13 +40,14 @@ pub enum MergeConflict {
     /// Rejoining could undo a root rotation, or the abort of a rotation.
     #[error("the two registries have different root CAs")]
     RootChanged,
-    /// The former registry restricted the cluster that took over.
+    /// The replaced registry revoked rights of the cluster that took over.
     #[error("this gateway's registry has revoked rights of cluster {0}, which took over")]
     TakerRestricted(ClusterName),
     /// The contacted cluster lacks the rights to commit the changes.
     #[error("cluster {0} cannot merge this registry's changes: it must be both an administrator and a keeper")]
     NotEntitled(ClusterName),
-    /// The gateway's cluster is not trusted to report restrictions on other clusters. Holds their number.
+    /// The gateway reports changes that must not be lost, such as revocations, but its cluster is not trusted to report
+    /// on other clusters. Holds the number of such changes.
     #[error(
         "this gateway's registry has {0} restrictions (such as fences or revoked rights) that the new registry lacks. Only a keeper or an administrator may merge them: wait for one to rejoin or, if this cluster had such a role, restore it in the new registry"
     )]
@@ -118,11 +119,11 @@ struct MergeInputs<'a> {
 }
 
 impl MergeInputs<'_> {
-    /// Whether the replaced registry may have changed the roots in a way that the new one lacks.
+    /// Whether the replaced registry may have root CA changes that are missing from the new registry.
     fn have_roots_diverged(&self, cluster: &ClusterName) -> bool {
         let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
-        // Compare with the takeover's revision, not `Fork::merged`, which would also cover a rotation that an operator
-        // has dropped.
+        // Compare with the takeover's revision, not `Fork::merged`. The latter would hide a root rotation that an
+        // operator discarded in an earlier merge.
         let is_only_behind =
             theirs.ancestry.first() == Some(&takeover.replaces) && theirs.revision <= takeover.revision;
         // Tolerate only a rotation that began after the takeover: the replaced registry may have aborted an earlier
@@ -133,7 +134,8 @@ impl MergeInputs<'_> {
         let lacks_only_new_root = ours.trust().is_some_and(|trust| {
             trust.rotation().is_some_and(is_new) && theirs.roots == BTreeSet::from([trust.issuer().key])
         });
-        // A guest that knows only the takeover's root was skipped by the new registry's rotations.
+        // A guest that still has only the root from the time of the takeover has not diverged: it merely missed the new
+        // registry's rotations.
         let was_skipped = !ours.role_of(cluster).may_vote() && theirs.roots == BTreeSet::from([takeover.root]);
         theirs.roots != ours.root_keys() && !is_only_behind && !was_skipped && !lacks_only_new_root
     }
@@ -164,8 +166,8 @@ impl MergeInputs<'_> {
         self.ours.nodes.range(self.skipped_ids()).any(|(_, node)| node.cluster == *cluster)
     }
 
-    /// Whether the replaced registry's grants can be trusted: all administrators from the time of the takeover are
-    /// still administrators in the new registry.
+    /// Whether rights granted in the replaced registry can be trusted. That requires all administrators from the time
+    /// of the takeover to still be administrators in the new registry.
     fn trusts_their_grants(&self) -> bool {
         self.fork
             .rights
@@ -174,7 +176,7 @@ impl MergeInputs<'_> {
             .all(|cluster| self.ours.is_administrator(cluster) && self.is_member_since_takeover(cluster))
     }
 
-    /// Whether a change takes a right from `cluster`, or is a part of its fence.
+    /// Whether `change` revokes a right of `cluster`, or is part of fencing that cluster.
     fn restricts(&self, change: &CarriedChange, cluster: &ClusterName) -> bool {
         match change {
             CarriedChange::Fence(one, _)
@@ -254,7 +256,8 @@ impl MergeInputs<'_> {
         let may_widen = self.trusts_their_grants();
         changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, may_widen)));
         let addresses = theirs.addresses.iter().filter(|(service, number)| !ours.vips.has_adopted(service, **number));
-        // Adopt free VIP numbers first, so that they are not given to a service that loses its number in a conflict.
+        // Adopt the non-conflicting VIP numbers first. Otherwise a service that is renumbered because of a conflict
+        // could take one of them.
         let taken: BTreeSet<_> = ours.vips.services().map(|(_, number)| number).collect();
         let (contested, free): (Vec<_>, Vec<_>) = addresses.partition(|(_, number)| taken.contains(number));
         changes.extend(
@@ -263,7 +266,8 @@ impl MergeInputs<'_> {
         changes
     }
 
-    /// Returns the changes by which the replaced registry took rights from `cluster`, which both registries knew.
+    /// Returns the changes by which the replaced registry revoked rights of `cluster`. The cluster is known to both
+    /// registries.
     fn lost_rights(&self, cluster: &ClusterName) -> Vec<CarriedChange> {
         let (before, after) = (&self.fork.rights, &self.theirs.rights);
         if self.has_departed_in_theirs(cluster) {
@@ -286,7 +290,8 @@ impl MergeInputs<'_> {
         [dismissal, demotion, self.changed_terms(cluster)].into_iter().flatten().collect()
     }
 
-    /// Returns the merged terms of `cluster`, if only the replaced registry has changed its `region` or `may_be_off`.
+    /// Returns a change that carries over the `region` or `may_be_off` setting of `cluster`, if only the replaced
+    /// registry has changed it.
     fn changed_terms(&self, cluster: &ClusterName) -> Option<CarriedChange> {
         let [before, theirs] =
             [&self.fork.rights, &self.theirs.rights].map(|rights| rights.terms.as_ref()?.get(cluster).cloned());
@@ -298,7 +303,8 @@ impl MergeInputs<'_> {
             .then(|| CarriedChange::Terms(cluster.clone(), MembershipTerms { region, may_be_off, is_named }))
     }
 
-    /// Whether the replaced registry has removed a gateway of the new one, and kept its cluster.
+    /// Whether gateway `id` is in the new registry, but was removed from the replaced registry while its cluster stayed
+    /// a member.
     fn is_removed_in_theirs(&self, id: NodeId) -> bool {
         let theirs = self.theirs;
         let is_denied = |node: &NodeRecord| {

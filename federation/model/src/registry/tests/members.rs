@@ -1,4 +1,5 @@
-//! The names that a token admits, the terms of clusters, and gateways that are removed, skipped or readmitted.
+//! Tests of the cluster names that a token admits, of membership settings, and of removed, skipped and readmitted
+//! gateways.
 
 use super::roles::set_role;
 use super::takeovers::{fence, set_administrator_command};

@@ -1,4 +1,5 @@
-//! Roles: the root's key, votes and exports, and the losses that the federation survives.
+//! Tests of cluster roles: which clusters hold the root key, vote and export, and which failures the federation
+//! survives.
 
 use super::*;
 use crate::decision::survival::FaultTolerance;

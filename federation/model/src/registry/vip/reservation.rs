@@ -22,8 +22,8 @@ fn conflict_name(number: VipNumber) -> ServiceName {
 }
 
 impl VipTable {
-    /// Reserves the numbers that would be assigned next, which a lost registry may have given to other services: half of
-    /// those that are left in the range, so that new services still get an address in it.
+    /// Reserves the next VIP numbers, because a lost registry may already have assigned them. Only half of the range's
+    /// remaining numbers are reserved, so that new services still get an address.
     pub(crate) fn reserve_next(&mut self) {
         let starts: BTreeSet<u32> = self.held.values().map(ClusterVips::lowest_number).chain([1]).collect();
         for least in starts {

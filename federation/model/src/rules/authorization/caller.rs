@@ -20,7 +20,8 @@ use crate::service::ClusterTrust;
 const INGRESS_NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
 /// The service accounts of Istio's ingress, from its `manifests/charts/gateways` and `manifests/charts/gateway`.
 const INGRESS_ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "istio-ingressgateway", "istio-ingress"];
-/// Istio runs a Gateway of the Gateway API with the account `<name>-<class>`.
+/// Istio runs a Gateway API Gateway under the service account `<name>-<class>`. This is the suffix for the class
+/// `istio`.
 const CLASS_SUFFIX: &str = "-istio";
 
 /// The caller's attributes that policies match. [`identify`](crate::decision::caller::identify) derives them from a
@@ -68,7 +69,7 @@ pub enum CallerIdentity<'a> {
 pub enum ClientAddress {
     /// The client's address is known.
     At(IpAddr),
-    /// The client is a workload in another cluster, so no listed network contains it.
+    /// The client is a workload in another cluster, so it matches no IP range in a policy.
     #[default]
     Hidden,
     /// An untrusted forwarder reported the client, so the real address could be in any network.
@@ -146,7 +147,8 @@ impl<'a> CallerNames<'a> {
             && self.compare(source, accounts).is_match()
     }
 
-    /// Whether a `DENY` applies to a caller of an untrusted cluster, because no exclusion names that cluster.
+    /// Whether a `DENY` rule matches a caller from an untrusted cluster. The rule's exclusions apply only if they name
+    /// that cluster explicitly.
     pub(super) fn is_denied_as_untrusted(&self, source: &AuthzSource, trust: ClusterTrust) -> bool {
         self.compare(source, &self.accounts).is_included
             && !self.is_cluster_named(&source.principals.none_of, &source.clusters.none_of, trust)
@@ -187,7 +189,8 @@ impl<'a> CallerNames<'a> {
             || (!accounts.is_empty() && namespaces.iter().any(|one| INGRESS_NAMESPACES.contains(&one.text())))
     }
 
-    /// Compares the lists of a source with the caller's certificate and with `accounts`.
+    /// Matches the principals, namespaces and clusters of a rule's `source` against the caller's certificate and
+    /// `accounts`.
     fn compare(&self, source: &AuthzSource, accounts: &[IngressAccount<'_>]) -> NameMatch {
         let own = self.id.as_workload().map(|workload| workload.namespace.as_str());
         let principals = accounts.iter().map(|account| account.principal.as_str()).chain([self.principal.as_str()]);

@@ -18,7 +18,7 @@ use crate::rules::path::{PathError, RequestPath};
 use crate::rules::pattern::Pattern;
 use crate::service::ClusterTrust;
 
-/// Claims whose value is a space-separated list (RFC 8693 §4.2, and Keycloak's).
+/// JWT claims whose value is a space-separated list: `scope` (RFC 8693 §4.2) and Keycloak's `permission`.
 const LISTS_WITH_SPACES: [&str; 2] = ["scope", "permission"];
 
 /// The attributes of a request or connection to authorize.
@@ -77,7 +77,7 @@ pub struct Permitted {
 pub struct Audited {
     /// The policy.
     pub policy: NamespacedName,
-    /// Whether it is a dry run that would deny the request; otherwise it is an `AUDIT` policy that matches.
+    /// True for a dry-run policy that would deny the request; false for a matching `AUDIT` policy.
     pub would_deny: bool,
 }
 
@@ -112,8 +112,8 @@ impl Permitted {
         self.audited.as_ref()
     }
 
-    /// Returns the path to forward instead of the original, if rules compare paths and it had dot segments: the path
-    /// that was authorized.
+    /// Returns the normalized path that was authorized, to be forwarded instead of the original. Set only if rules
+    /// compare paths and the original had dot segments.
     #[must_use]
     pub fn into_path(self) -> Option<String> {
         self.path
@@ -135,7 +135,8 @@ pub enum AuthzDenial {
     Path(#[from] PathError),
 }
 
-/// The prefix of a PeerAuthentication's name among the policies. No Kubernetes object has a slash in its name.
+/// The name prefix of policies derived from a PeerAuthentication. It cannot collide, because Kubernetes names have no
+/// slash.
 pub const MTLS: &str = "mtls/";
 
 fn denied_by(policy: &NamespacedName) -> String {
@@ -221,8 +222,8 @@ impl AuthzRequest<'_> {
         Self { is_connection_policy: policy.name.starts_with(MTLS), ..self }
     }
 
-    /// Returns the policy because of which the request is logged. As in Istio (`authz/builder/builder.go`), dry runs are
-    /// evaluated apart from the policies that are enforced.
+    /// Returns the dry-run or `AUDIT` policy that causes the request to be logged. As in Istio
+    /// (`authz/builder/builder.go`), dry-run policies are evaluated separately from enforced ones.
     fn audit_policy(&self, policies: &[AppliedPolicy<'_>]) -> Option<Audited> {
         let matching = |action| {
             policies.iter().find(|policy| policy.access_rules.action == action && self.matches(policy.access_rules))
@@ -361,8 +362,8 @@ impl AuthzRequest<'_> {
     }
 }
 
-/// Whether the value matches. `None` means that it is unknown: it then has none of the listed values, and an `ALLOW` policy that excludes values
-/// does not match.
+/// Whether `text` matches `wanted`. An unknown value (`None`) matches no listed value, and also fails an `ALLOW` rule
+/// that has exclusions.
 fn is_known(wanted: &ValueMatch<Pattern>, text: Option<&str>, denies: bool) -> bool {
     match text {
         Some(text) => wanted.matches(|pattern| pattern.matches(text)),
@@ -408,8 +409,8 @@ fn is_host(wanted: &ValueMatch<Pattern>, host: Option<(String, u16)>, denies: bo
     wanted.matches(|pattern| pattern.matches(&host) || pattern.matches(&with_port))
 }
 
-/// Whether the service matches. Of several possible services, one match is enough to deny, and all must match to allow,
-/// as for the interpretations of a path.
+/// Whether the target service matches. If there are several candidates, one match is enough to deny, and all must match
+/// to allow.
 fn is_service(wanted: &ValueMatch<ServiceName>, services: &[ServiceName], denies: bool) -> bool {
     let mut matching = services.iter().map(|service| wanted.matches(|one| one == service));
     match services {
@@ -429,7 +430,7 @@ fn is_method(wanted: &ValueMatch<Pattern>, method: &str, denies: bool) -> bool {
 
 fn is_path(wanted: &ValueMatch<Pattern>, path: &str, denies: bool) -> bool {
     let of = wanted.any_of.is_empty() || wanted.any_of.iter().any(|pattern| pattern.matches_path(path, denies));
-    // An exclusion from a `DENY` rule must match in every interpretation; one from an `ALLOW` rule applies if it
-    // matches in any.
+    // Applications may interpret a path in several ways. An exclusion in a `DENY` rule must match all interpretations;
+    // in an `ALLOW` rule, one is enough.
     of && !wanted.none_of.iter().any(|pattern| pattern.matches_path(path, !denies))
 }

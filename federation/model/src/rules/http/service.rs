@@ -402,8 +402,8 @@ impl ByService {
         ServiceRoutes::from_routes(routes)
     }
 
-    /// Returns the [`routes_for`](Self::routes_for) of each client namespace that has its own routes for the service, or that an
-    /// `exportTo` names.
+    /// Returns the service's routes ([`routes_for`](Self::routes_for)) by client namespace. Includes only namespaces
+    /// that define their own routes or are named in an `exportTo`.
     #[must_use]
     pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> RoutesByNamespace {
         let mut namespaces = BTreeSet::new();

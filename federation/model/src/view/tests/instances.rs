@@ -73,7 +73,7 @@ fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     let flat = ViewSources { has_flat_network: true, ..sources(&mut world, 30) }.build(1);
     assert_eq!(addresses(&flat), [IpAddr::from([127, 0, 11, 30])]);
 
-    // In Kubernetes, the name exists once the cluster has assigned the address.
+    // In Kubernetes, the instance's DNS name resolves only after the cluster has assigned it an address.
     let mut imports = Imports { namespaces: OrdMap::unit(db.namespace.clone(), ()), ..Imports::default() };
     world.catalog.imports = Some(imports.clone());
     builder.next(sources(&mut world, 31));

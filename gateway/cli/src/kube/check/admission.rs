@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use super::{CheckFinding, warning};
 use crate::kube::chart;
 
-/// Returns the API server's message, if it refuses an object with this `spec` and names one of the `causes`.
+/// Creates an object with `spec` as a dry run. Returns the API server's rejection message if it mentions one of
+/// `causes`.
 async fn dry_run_rejection<K>(client: &Client, namespace: &str, spec: Value, causes: &[&str]) -> Option<String>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned + Serialize,
@@ -42,7 +43,7 @@ fn pod(capabilities: &[&str]) -> Value {
     json!({ "containers": [{ "name": "check", "image": chart::image(), "securityContext": security }] })
 }
 
-/// Whether pods of `namespace` cannot have the init container that redirects them.
+/// Whether admission control in `namespace` rejects the init container that sets up traffic redirection.
 pub(super) async fn refuses_redirection(client: &Client, namespace: &str) -> bool {
     dry_run_rejection::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"])
         .await

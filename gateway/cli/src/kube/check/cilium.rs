@@ -12,7 +12,8 @@ use kube::{Api, Client};
 use super::preflight::minor;
 use super::{CheckFinding, installed_config, warning};
 
-/// The first minor versions in which a terminating endpoint can become ready, and in which `endPort` is sure to apply.
+/// The first Cilium minor versions that let a terminating endpoint become ready again, and that reliably enforce a
+/// NetworkPolicy's `endPort`.
 const REVIVES_ENDPOINTS_SINCE: u32 = 18;
 const PORT_RANGES_SINCE: u32 = 17;
 /// The names of the Cilium agent's DaemonSet, upstream and on GKE. Google builds its own agent, whose version says
@@ -20,7 +21,8 @@ const PORT_RANGES_SINCE: u32 = 17;
 const AGENT_DAEMON_SET: &str = "cilium";
 const GKE_AGENT_DAEMON_SET: &str = "anetd";
 
-/// Returns the settings that are missing. `install` is the command that applies the chart.
+/// Returns a finding for each missing setting that a cluster with Cilium needs. `install` is the command that applies
+/// the chart.
 pub(super) async fn check(client: &Client, install: &str) -> Vec<CheckFinding> {
     let mut findings = Vec::from_iter(check_socket_lb(client).await);
     let Some(version) = version(client).await else { return findings };

@@ -28,7 +28,8 @@ const PLATFORMS: [(&str, &str, &str); 8] = [
         include_str!("../../../../../deploy/chart/examples/eks-auto-mode.yaml"),
     ),
     ("-eks-", "EKS", include_str!("../../../../../deploy/chart/examples/eks.yaml")),
-    // A new Autopilot cluster has no nodes. Standard clusters have the API group `auto.gke.io` too.
+    // Detect Autopilot by its webhook: a new cluster has no nodes to inspect, and the API group `auto.gke.io` exists in
+    // Standard clusters too.
     ("sasecret-redacter.config.common-webhooks.networking.gke.io", "GKE Autopilot", AUTOPILOT_VALUES),
     ("kubernetes.io/hostname=gk3-", "GKE Autopilot", AUTOPILOT_VALUES),
     ("-gke.", "GKE", ""),

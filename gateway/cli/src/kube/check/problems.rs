@@ -12,7 +12,8 @@ const LISTED_MAX: usize = 30;
 /// problems.
 pub(super) fn to_findings(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<CheckFinding> {
     let mut serious = problems.iter().filter(|problem| problem.severity != "notice");
-    // Only outages are errors: other problems, such as an API server's restart, stay listed for a minute.
+    // Report only outages as errors, because transient problems, such as an API server restart, stay listed for a
+    // minute.
     let finding = |problem: &Problem| {
         let about = problem.object.as_deref().or(problem.about.as_deref()).unwrap_or("services");
         let what = printable(&format!("{about}: {}", problem.reason));

@@ -213,7 +213,7 @@ pub(super) fn resolve(mut objects: Objects, trusted: &TrustedNamespaces, served:
     objects.into_iter().map(|(name, gateway)| (name, Arc::new(gateway))).collect()
 }
 
-/// Refuses the listeners of refused objects, and those beyond the limit of ports.
+/// Marks a listener as refused if its Gateway or ListenerSet is refused, or if it exceeds the limit on ports.
 fn refuse_unserved(objects: &mut Objects) {
     let wanted = objects.iter().filter(|(_, gateway)| gateway.refused.is_none()).flat_map(|(name, gateway)| {
         let served = gateway.listeners.iter().filter(|listener| listener.protocol.is_ok());

@@ -62,7 +62,7 @@ impl KubeIndex {
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
         let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
         of_objects.extend(errors.map(|error| (&error.key, ProblemSeverity::Warning, &error.reason, error.cause)));
-        // Object status is derived from these problems, so one namespace must not crowd out those of another.
+        // Share the limit fairly among namespaces, because object statuses are derived from the listed problems.
         let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
         let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
         problems.suppressed += of_objects.len() - shown.len();
@@ -79,7 +79,8 @@ impl KubeIndex {
     /// Whether an object belongs to an exported service.
     fn is_exported(&self, key: &ObjectKey, known: &IndexedObject) -> bool {
         let service = known.object.as_ref().and_then(|object| service_of(key, object));
-        // For an object that was never valid, use its name: a Service has the name of its export.
+        // If the object was never valid, derive the service from the object's name: a ServiceExport is named after its
+        // Service.
         let service =
             service.or_else(|| Some(ServiceName { namespace: key.namespace.clone(), name: key.name.parse().ok()? }));
         service.is_some_and(|service| self.has_export(&service))

@@ -88,9 +88,9 @@ pub(super) enum AttemptEvent {
 pub(super) enum AttemptCommand {
     /// Send to an untried destination, after a backoff until this time.
     Send(Option<Instant>),
-    /// Send again to a destination that has failed promptly, after a backoff until this time.
+    /// Back off until this time, then retry a destination whose earlier attempt failed quickly.
     Revisit(Option<Instant>),
-    /// Open other sessions, and report `Overdue` again when one answers.
+    /// Open sessions to alternative destinations, and raise `Overdue` again when one of them responds.
     FindAlternative,
     /// Cancel the attempt, and send to the alternative destination.
     Switch,
@@ -257,9 +257,10 @@ mod tests {
 
     use super::*;
 
-    /// A call, its events, and the command after each: with its time in milliseconds, and `$` or `¢` if it has paid for a
-    /// retry or a spare one. `silent` is an overdue attempt that was sent, `waiting` one that was not, and `+way` says
-    /// that another session has answered.
+    /// Each row has a call, its events, and the expected command after each event. `@` gives a command's time in
+    /// milliseconds; `$` marks a normal charge to the retry budget, and `¢` a `SpareRetry`. `silent` is an overdue
+    /// attempt that was sent, `waiting` is an overdue attempt that was not, and `+way` means that an alternative
+    /// session has responded.
     const TABLE: &str = "
         POST                 | refused busy refused refused refused refused | send send send send send fail
         POST                 | refused prompt refused prompt refused        | send revisit@24¢ send revisit@49¢ fail

@@ -39,7 +39,8 @@ impl PortBalancer {
         let targets = self.targets.lock();
         let all = || targets.values().filter(|target| !target.leads_to_others());
         let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
-        // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.
+        // Count only the usable targets that a load-balancing plan still references. Ejected targets are never in a
+        // plan, so all of them are counted.
         let planned = all().filter(|target| target.is_usable(now) && Arc::strong_count(target) > 1).count() as u64;
         (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
     }

@@ -113,8 +113,8 @@ impl Pick {
         self.waiting_since
     }
 
-    /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
-    /// would keep requests away for seconds.
+    /// Excludes this attempt from the latency average. An upload's duration depends on its size and its client, and
+    /// would make the balancer avoid the destination for seconds.
     pub fn ignore_latency(&mut self) {
         self.is_timed = false;
     }
@@ -148,7 +148,8 @@ impl Pick {
         (self.is_timed, self.waiting_since) = (false, now);
     }
 
-    /// Records a good response: updates the latency, and readmits a destination that is on trial.
+    /// Records a successful response: updates the latency, and readmits an ejected destination whose recovery this
+    /// attempt tested.
     pub fn record_success(&self, now: Instant) {
         self.record_alive_with_latency(OutlierRecord::record_success, now);
         self.target().record_served(true, now);
@@ -188,7 +189,7 @@ impl Pick {
         }
     }
 
-    /// Lets the next call be the destination's trial, because this one goes to another destination.
+    /// Lets the next call test the ejected destination's recovery, because this call was sent elsewhere.
     pub(in crate::upstream::balance) fn release_trial(&self, now: Instant) {
         for target in self.gateway.iter().chain([self.target()]) {
             target.update_record(|record| record.pass_trial_on(now));
@@ -243,7 +244,8 @@ impl Pick {
         }
     }
 
-    /// Returns the target that a failure counts against: the gateway, if its address failed.
+    /// Returns the upstream to which a failure is attributed: the gateway for an address-level failure, otherwise the
+    /// destination.
     fn blamed_target(&self, failure: FailureKind) -> &Arc<UpstreamState> {
         self.gateway.as_ref().filter(|_| failure == FailureKind::Address).unwrap_or(self.target())
     }

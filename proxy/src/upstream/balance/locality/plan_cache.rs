@@ -30,7 +30,8 @@ pub(super) type PlanKey = (u16, bool, Option<Extent>);
 /// A plan with the shared state of its destinations, level by level.
 #[derive(Debug)]
 pub(super) struct CachedPlan {
-    /// The service that the plan was made from. Compared by address, which stays unique while it is held.
+    /// The service that the plan was built from. It is compared by pointer; holding the `Arc` prevents reuse of that
+    /// pointer.
     service: Arc<Service>,
     pub(super) policy: Arc<TrafficPolicy>,
     ejection_limit: EjectionLimit,
@@ -63,7 +64,7 @@ impl CachedPlan {
     }
 
     pub(super) fn candidates(&self, level: &Priority) -> Option<&Candidates> {
-        // Compare by address: with locality weights, several levels may have the same proximity.
+        // Compare by pointer: with locality weights, several levels may have the same proximity.
         let index = self.plan.levels.iter().position(|other| std::ptr::eq(other, level))?;
         self.levels.get(index)
     }

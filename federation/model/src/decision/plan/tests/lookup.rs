@@ -73,6 +73,6 @@ fn a_partial_view_asks_for_unknown_services() {
     assert_eq!(view.find_host("unknown.shop.svc.clusterset.local", PORT, None), asks);
     assert_eq!(view.find_address((no_vip, PORT).into()), Lookup::NotFound);
     assert_eq!(view.find_address((unknown_vip, PORT).into()), Lookup::NotRequested(LookupKey::Address(unknown_vip)));
-    // The service is in the view, so there is nothing to request: it has no federation name.
+    // The service is already in the view but has no federation name, so the lookup fails without asking the gateway.
     assert_eq!(view.find_host("internal.shop.svc.clusterset.local", PORT, None), Lookup::NotFound);
 }
