@@ -250,10 +250,10 @@ pub(crate) fn instance_host(service: &Service, cluster: &ClusterName, instance: 
 }
 
 /// Answers with the addresses of the queried family.
-fn answer_addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> DnsAnswer {
+fn answer_addresses(candidates: impl Iterator<Item = IpAddr>, kind: RecordType) -> DnsAnswer {
     let of_kind: Vec<IpAddr> = match kind {
-        RecordType::A => all.filter(IpAddr::is_ipv4).collect(),
-        RecordType::AAAA => all.filter(IpAddr::is_ipv6).collect(),
+        RecordType::A => candidates.filter(IpAddr::is_ipv4).collect(),
+        RecordType::AAAA => candidates.filter(IpAddr::is_ipv6).collect(),
         _ => Vec::new(),
     };
     if of_kind.is_empty() { DnsAnswer::NoData } else { DnsAnswer::Records(AnswerData::Addresses(of_kind)) }

@@ -22,10 +22,10 @@ type MmsgHeaders = MultiHeaders<SockaddrStorage>;
 thread_local! {
     /// The headers into which the kernel writes sender addresses, one set for IPv4 and one for IPv6: the kernel leaves
     /// the length of the last address there, and would truncate a longer address to it.
-    static SENDERS: [RefCell<MmsgHeaders>; 2] = [headers(), headers()];
+    static SENDERS: [RefCell<MmsgHeaders>; 2] = [preallocate_headers(), preallocate_headers()];
 }
 
-fn headers() -> RefCell<MmsgHeaders> {
+fn preallocate_headers() -> RefCell<MmsgHeaders> {
     RefCell::new(MultiHeaders::preallocate(AT_ONCE_MAX, None))
 }
 

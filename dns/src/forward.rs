@@ -72,14 +72,14 @@ impl Forwarder {
     }
 
     /// Takes a permit. Returns `None` if too many queries are waiting already.
-    pub(crate) fn permit(&self) -> Option<ForwardPermit> {
+    pub(crate) fn try_acquire_permit(&self) -> Option<ForwardPermit> {
         self.waiting.clone().try_acquire_owned().ok().map(|permit| ForwardPermit { _permit: permit })
     }
 
     /// Returns the first upstream answer, or `None` if no server answers within [`DnsLimits::forward_timeout`].
     pub(crate) async fn resolve(&self, question: &Question, _permit: &ForwardPermit) -> ForwardedResponse {
         let deadline = Instant::now() + self.limits.forward_timeout;
-        let exchange = match self.join(question) {
+        let exchange = match self.start_or_join_query(question) {
             Ok(exchange) => exchange,
             Err(mut answer) => {
                 let answer = timeout_at(deadline, answer.wait_for(Option::is_some)).await.ok()?.ok()?;
@@ -96,7 +96,10 @@ impl Forwarder {
     }
 
     /// Starts the exchange for a question. If one is in flight already, returns `Err` with a receiver of its answer.
-    fn join(&self, question: &Question) -> Result<InFlightQuery<'_>, watch::Receiver<ForwardedResponse>> {
+    fn start_or_join_query(
+        &self,
+        question: &Question,
+    ) -> Result<InFlightQuery<'_>, watch::Receiver<ForwardedResponse>> {
         let key = QueryKey {
             name: question.query.name().into(),
             kind: question.query.query_type(),
@@ -118,12 +121,12 @@ impl Forwarder {
         let (responding, silent): (Vec<_>, Vec<_>) =
             self.upstreams.iter().partition(|upstream| !upstream.is_unresponsive());
         if !responding.is_empty() {
-            silent.iter().for_each(|upstream| upstream.probe(question, self.limits.try_timeout));
+            silent.iter().for_each(|upstream| upstream.probe_if_due(question, self.limits.try_timeout));
         }
         let mut inconclusive = None;
         for _ in 0..ROUNDS_MAX {
             for upstream in responding.iter().chain(&silent).take_while(|_| Instant::now() < deadline) {
-                match upstream.ask(question, deadline.min(Instant::now() + self.limits.try_timeout)).await {
+                match upstream.send_query(question, deadline.min(Instant::now() + self.limits.try_timeout)).await {
                     Ok(message) if is_conclusive(&message) => return Some(message),
                     Ok(message) => inconclusive = Some(message),
                     Err(UpstreamError::Encode(error)) => {

@@ -53,7 +53,7 @@ impl Zone {
     }
 
     /// The sections of a positive response to a question about `owner`.
-    pub(crate) fn positive(&self, owner: &Name, content: AnswerData, serial: u32) -> Sections {
+    pub(crate) fn positive_sections(&self, owner: &Name, content: AnswerData, serial: u32) -> Sections {
         let mut sections = Sections::default();
         let answers = &mut sections.answers;
         match content {

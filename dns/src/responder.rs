@@ -1,7 +1,7 @@
 //! Turns a message's bytes into its response's bytes, for any transport.
 //!
 //! [`Responder::decide`] never waits: it answers from the view at once. Only a query that must go upstream becomes
-//! [`PendingQuery`], and [`Responder::finish`] waits for it.
+//! [`PendingQuery`], and [`Responder::forward_query`] waits for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl Responder {
 
     /// Keeps track of withdrawn names, until the view's sender is dropped.
     pub(crate) async fn track_withdrawn_names(self: Arc<Self>) {
-        self.withdrawn.follow(self.view.clone()).await;
+        self.withdrawn.track_view_updates(self.view.clone()).await;
     }
 
     /// Decides how to handle a message from `source`.
@@ -140,7 +140,7 @@ impl Responder {
         Some(match answer(&view, has_namespace, name, kind) {
             DnsAnswer::NotOurs => return None,
             DnsAnswer::Records(content) => {
-                let sections = self.zone.positive(owner, content, serial);
+                let sections = self.zone.positive_sections(owner, content, serial);
                 (authoritative(ResponseCode::NoError, sections), QueryOutcome::Answered)
             }
             DnsAnswer::NoData => {
@@ -166,7 +166,7 @@ impl Responder {
         if !request.metadata.recursion_desired || !self.forwarder.serves(request.src().ip()) {
             return self.reply(&request, &DnsResponse::error(ResponseCode::Refused), QueryOutcome::Refused);
         }
-        let Some(permit) = self.forwarder.permit() else {
+        let Some(permit) = self.forwarder.try_acquire_permit() else {
             return self.reply(&request, &DnsResponse::error(ResponseCode::ServFail), QueryOutcome::Failed);
         };
         let [query] = request.queries.queries() else { return ResponderAction::Silence };
@@ -179,11 +179,11 @@ impl Responder {
     }
 
     /// Waits for an upstream server's answer, and relays it.
-    pub(crate) async fn finish(&self, pending: PendingQuery) -> Option<Vec<u8>> {
+    pub(crate) async fn forward_query(&self, pending: PendingQuery) -> Option<Vec<u8>> {
         let PendingQuery { request, question, permit } = pending;
         let (response, outcome) = match self.forwarder.resolve(&question, &permit).await {
             Some(message) => (
-                self.complete_cname_chain(self.relayed(&message, question.dnssec_ok), &question),
+                self.complete_cname_chain(self.relayed_response(&message, question.dnssec_ok), &question),
                 QueryOutcome::Forwarded,
             ),
             None => (DnsResponse::error(ResponseCode::ServFail), QueryOutcome::Failed),
@@ -196,7 +196,7 @@ impl Responder {
     /// this server is not authoritative there and validated nothing. A positive answer also loses its authority and
     /// additional sections unless DO is set: they are most of a long response, and the client needs them only for
     /// DNSSEC validation.
-    fn relayed(&self, message: &Message, dnssec_ok: bool) -> DnsResponse {
+    fn relayed_response(&self, message: &Message, dnssec_ok: bool) -> DnsResponse {
         let foreign = |records: &[Record]| -> Vec<Record> {
             records.iter().filter(|record| !self.zone.contains(&record.name)).cloned().collect()
         };

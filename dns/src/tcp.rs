@@ -110,7 +110,7 @@ impl TcpService {
             let reply = match self.responder.decide(message, source, Protocol::Tcp) {
                 ResponderAction::Silence => return Ok(()),
                 ResponderAction::Reply(reply) => Some(reply),
-                ResponderAction::Forward(pending) => self.responder.finish(*pending).await,
+                ResponderAction::Forward(pending) => self.responder.forward_query(*pending).await,
             };
             let Some(reply) = reply else { return Ok(()) };
             timeout(self.limits.tcp_idle_timeout, stream.write_all(&framed(&reply))).await??;

@@ -43,7 +43,7 @@ pub(crate) async fn serve(
                 ResponderAction::Forward(pending) => {
                     let (socket, responder, shutdown) = (socket.clone(), responder.clone(), shutdown.clone());
                     tasks.spawn(shutdown.run_until_cancelled_owned(async move {
-                        let Some(reply) = responder.finish(*pending).await else { return };
+                        let Some(reply) = responder.forward_query(*pending).await else { return };
                         if let Err(error) = socket.send_to(&reply, client).await {
                             debug!(%client, %error, "cannot send a DNS response");
                         }

@@ -61,7 +61,7 @@ impl DnsUpstream {
     }
 
     /// Asks the server, and remembers whether it responds before `deadline`.
-    pub(crate) async fn ask(&self, question: &Question, deadline: Instant) -> Result<Message, UpstreamError> {
+    pub(crate) async fn send_query(&self, question: &Question, deadline: Instant) -> Result<Message, UpstreamError> {
         let asked =
             timeout_at(deadline, exchange(self.address, question)).await.unwrap_or(Err(UpstreamError::TimedOut));
         match asked {
@@ -76,12 +76,12 @@ impl DnsUpstream {
 
     /// Queries an unresponsive server in the background, at most once per `timeout`, to detect its recovery without
     /// delaying a client.
-    pub(crate) fn probe(self: &Arc<Self>, question: &Question, timeout: Duration) {
+    pub(crate) fn probe_if_due(self: &Arc<Self>, question: &Question, timeout: Duration) {
         let now = Instant::now();
         if let Some(due) = self.probe_at.lock().as_mut().filter(|due| **due <= now) {
             *due = now + timeout;
             let (upstream, question) = (self.clone(), question.clone());
-            tokio::spawn(async move { drop(upstream.ask(&question, now + timeout).await) });
+            tokio::spawn(async move { drop(upstream.send_query(&question, now + timeout).await) });
         }
     }
 }

@@ -43,34 +43,34 @@ impl WithdrawnNames {
     }
 
     /// Records the names that each view update removes, until the view's sender is dropped.
-    pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>) {
+    pub(crate) async fn track_view_updates(&self, mut views: watch::Receiver<Arc<View>>) {
         let mut before = views.borrow_and_update().clone();
         while views.changed().await.is_ok() {
             let view = views.borrow_and_update().clone();
             let lost = before.services.diff(&view.services).flat_map(|change| match change {
                 DiffItem::Add(..) => HashSet::new(),
-                DiffItem::Remove(_, old) => hosts(old),
-                DiffItem::Update { old: (_, old), new: (_, new) } => &hosts(old) - &hosts(new),
+                DiffItem::Remove(_, old) => federated_hosts(old),
+                DiffItem::Update { old: (_, old), new: (_, new) } => &federated_hosts(old) - &federated_hosts(new),
             });
             self.record(lost.collect());
             before = view;
         }
     }
 
-    fn record(&self, lost: Vec<String>) {
+    fn record(&self, removed_hosts: Vec<String>) {
         let (mut table, now) = (self.0.lock(), Instant::now());
-        if !lost.is_empty() {
+        if !removed_hosts.is_empty() {
             table.hosts.retain(|_, at| now - *at < RETENTION);
         }
-        if table.hosts.len() + lost.len() > NAMES_MAX {
+        if table.hosts.len() + removed_hosts.len() > NAMES_MAX {
             *table = WithdrawnHosts { hosts: HashMap::new(), overflowed_at: Some(now) };
         } else {
-            table.hosts.extend(lost.into_iter().map(|host| (host, now)));
+            table.hosts.extend(removed_hosts.into_iter().map(|host| (host, now)));
         }
     }
 }
 
-fn hosts(service: &Service) -> HashSet<String> {
+fn federated_hosts(service: &Service) -> HashSet<String> {
     if !service.federated {
         return HashSet::new();
     }

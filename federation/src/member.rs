@@ -21,8 +21,8 @@ mod restore;
 
 pub(crate) use admission::JoinService;
 pub(crate) use custody::RootKeyKeeper;
-pub use enroll::{EnrollError, EnrolledGateway, resume};
-pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
+pub use enroll::{EnrollError, EnrolledGateway, load_enrollment};
+pub use found::{FOUNDER, ask_root, found_federation, found_signed, found_under, founder_key};
 pub use join::{find_peer, join};
 pub(crate) use readmission::ReadmissionService;
 pub use recover::{Discarded, RecoverError, Remains, discard, read_surviving_state, recover};

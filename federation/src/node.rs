@@ -86,7 +86,7 @@ impl Handle {
     /// Proposes a command once. `None` if it is unknown whether the write was or will be committed.
     #[cfg(feature = "simulation")]
     pub async fn try_to_propose(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
-        let proposer = self.0.running()?.proposer.clone();
+        let proposer = self.0.running_instance()?.proposer.clone();
         proposer.try_once(command).await
     }
 
@@ -108,7 +108,7 @@ impl Handle {
     /// # Errors
     /// [`NotHandedOver`]; the other voters then elect a leader once this gateway is gone.
     pub async fn hand_over(&self) -> Result<NodeId, NotHandedOver> {
-        self.0.running().ok_or(NotHandedOver::DoesNotLead)?.election.hand_over().await
+        self.0.running_instance().ok_or(NotHandedOver::DoesNotLead)?.election.hand_over().await
     }
 
     /// Asks the leader to move this gateway's vote to a sibling gateway before shutdown. Returns whether the vote was
@@ -144,9 +144,9 @@ impl Handle {
     ///
     /// # Errors
     /// [`FollowError`].
-    pub async fn follow(&self, cluster: ClusterName) -> Result<(), FollowError> {
+    pub async fn follow_registry_of(&self, cluster: ClusterName) -> Result<(), FollowError> {
         let supervisor = self.0.clone();
-        tokio::spawn(async move { follow::follow_chosen(&supervisor, &cluster).await })
+        tokio::spawn(async move { follow::follow_chosen_registry(&supervisor, &cluster).await })
             .await
             .map_err(file::start_error)?
     }
@@ -161,13 +161,13 @@ impl Handle {
 
     /// Reports that the leader is unresponsive, so that missing heartbeats are no longer treated as a deliberate pause.
     pub fn report_leader_unresponsive(&self) {
-        self.0.running().inspect(|instance| instance.quorum.end_pause());
+        self.0.running_instance().inspect(|instance| instance.quorum.end_pause());
     }
 
     /// Returns the replication progress of all replicas.
     #[must_use]
     pub fn replicas(&self) -> Replicas {
-        self.0.running().map(|instance| instance.replicating.current_state()).unwrap_or_else(|| {
+        self.0.running_instance().map(|instance| instance.replicating.current_state()).unwrap_or_else(|| {
             let (file_bytes, disk_free_bytes) = disk_usage(&self.0.context.data.registry_path());
             Replicas { file_bytes, disk_free_bytes, ..Replicas::default() }
         })
@@ -212,7 +212,7 @@ impl LocalReplica {
         tasks.spawn(
             shutdown.clone().run_until_cancelled_owned(announce::ask_for_heartbeats(supervisor.context.clone())),
         );
-        tasks.spawn(shutdown.run_until_cancelled_owned(announce::repeat(supervisor.context.clone())));
+        tasks.spawn(shutdown.run_until_cancelled_owned(announce::repeat_announcements(supervisor.context.clone())));
         Ok(Self { handle: Handle(supervisor), tasks })
     }
 
@@ -227,9 +227,9 @@ impl LocalReplica {
     pub fn gateway_services(&self) -> Routes {
         let supervisor = &self.handle.0;
         self.join_services()
-            .add_service(supervisor.service::<RaftServer<RaftService>>())
-            .add_service(supervisor.service::<RegistryServer<RegistryService>>())
-            .add_service(supervisor.service::<ElectionServer<ElectionService>>())
+            .add_service(supervisor.service_proxy::<RaftServer<RaftService>>())
+            .add_service(supervisor.service_proxy::<RegistryServer<RegistryService>>())
+            .add_service(supervisor.service_proxy::<ElectionServer<ElectionService>>())
             .add_service(
                 PeeringServer::new(PeeringService::new(supervisor.clone())).max_decoding_message_size(MESSAGE_LEN_MAX),
             )
@@ -238,8 +238,8 @@ impl LocalReplica {
     /// The gRPC services for joins and readmissions, to be served under the federation's join SNI.
     #[must_use]
     pub fn join_services(&self) -> Routes {
-        Routes::new(self.handle.0.service::<JoinServer<JoinService>>())
-            .add_service(self.handle.0.service::<ReadmissionServer<ReadmissionService>>())
+        Routes::new(self.handle.0.service_proxy::<JoinServer<JoinService>>())
+            .add_service(self.handle.0.service_proxy::<ReadmissionServer<ReadmissionService>>())
     }
 
     /// Stops replicating, once the token that it was started with is cancelled.

@@ -70,7 +70,7 @@ impl OwnIdentity {
         live.set_trust(TrustBundle::new(federation.clone(), member.roots.clone())?);
         let credentials = &member.credentials;
         live.set_credentials(credentials.chain(), credentials.key().clone())?;
-        load_former(&member.data, &live);
+        load_former_credentials(&member.data, &live);
         let (node, data, lifetime) = (member.node, member.data.clone(), credentials.lifetime());
         let authority = LiveAuthority::new(credentials.authority().clone());
         let cluster = member.name.cluster.clone();
@@ -124,7 +124,7 @@ impl OwnIdentity {
     /// gateway's root.
     fn apply_trust(&mut self, registry: &Registry) {
         let committed = (registry.root_certificates(), registry.denied_in(&self.cluster));
-        if committed.0.is_empty() || registry.predates(self.node) || committed == self.applied_trust {
+        if committed.0.is_empty() || registry.predates_node(self.node) || committed == self.applied_trust {
             return;
         }
         let bundle = TrustBundle::new(self.federation.clone(), committed.0.clone())
@@ -161,11 +161,11 @@ impl OwnIdentity {
         if self.next.is_none() && !is_due {
             return Ok(None);
         }
-        let requests = self.next_requests()?;
+        let requests = self.next_signing_requests()?;
         Ok((!node.has_requested(&requests)).then_some(Command::RequestCertificates { node: self.node, requests }))
     }
 
-    fn next_requests(&mut self) -> Result<Requests, IdentityError> {
+    fn next_signing_requests(&mut self) -> Result<Requests, IdentityError> {
         if let Some((_, requests)) = &self.next {
             return Ok(requests.clone());
         }
@@ -176,16 +176,20 @@ impl OwnIdentity {
     }
 
     /// Installs the new certificates, if they have been issued.
-    fn install_issued(&mut self, registry: &Registry) -> Result<(), IdentityError> {
+    fn install_if_issued(&mut self, registry: &Registry) -> Result<(), IdentityError> {
         let issued =
             self.next.as_ref().and_then(|(_, requests)| registry.nodes().get(&self.node)?.issued_for(requests));
-        issued.map_or(Ok(()), |issued| self.install(registry, &issued.certificates))
+        issued.map_or(Ok(()), |issued| self.install_certificates(registry, &issued.certificates))
     }
 
-    fn install(&mut self, registry: &Registry, certificates: &NodeCertificates) -> Result<(), IdentityError> {
+    fn install_certificates(
+        &mut self,
+        registry: &Registry,
+        certificates: &NodeCertificates,
+    ) -> Result<(), IdentityError> {
         let Some((keys, _)) = &self.next else { return Ok(()) };
-        let credentials = keys.clone().certified(certificates)?;
-        if let Err(error) = self.keep_former(registry, &certificates.root) {
+        let credentials = keys.clone().into_credentials(certificates)?;
+        if let Err(error) = self.save_former_credentials(registry, &certificates.root) {
             tracing::error!(%error, "cannot save the credentials of the previous root CA, so sidecars that are currently offline will need new tokens");
         }
         credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
@@ -204,7 +208,7 @@ impl OwnIdentity {
 
     /// Saves the current credentials before those of another root replace them. Sidecars that are switched off during
     /// the rotation know only the previous root, and need the saved certificate to verify the gateway.
-    fn keep_former(&self, registry: &Registry, next: &Digest) -> Result<(), IdentityError> {
+    fn save_former_credentials(&self, registry: &Registry, next: &Digest) -> Result<(), IdentityError> {
         let present = GatewayCredentials::load(&self.data.identity_path())?;
         let issued = registry.nodes().get(&self.node).map(|node| node.issued.as_slice()).unwrap_or_default();
         let own = issued.iter().find(|issued| issued.gateway_key == present.key().digest());
@@ -232,12 +236,12 @@ impl OwnIdentity {
         self.apply_trust(registry);
         let request = self.renewal_request(registry);
         // If the installation fails, restart the renewal with new keys.
-        self.install_issued(registry).inspect_err(|_| self.start_over())?;
+        self.install_if_issued(registry).inspect_err(|_| self.discard_pending_keys())?;
         request
     }
 
     /// Forgets keys whose certificates cannot be used.
-    fn start_over(&mut self) {
+    fn discard_pending_keys(&mut self) {
         self.next = None;
         if let Err(error) = std::fs::remove_dir_all(self.data.next_identity()) {
             tracing::error!(%error, "cannot delete the keys of a failed certificate renewal");
@@ -279,8 +283,8 @@ impl SharedIdentity {
     }
 }
 
-/// Loads the credentials that [`OwnIdentity::keep_former`] saved, and removes expired ones.
-fn load_former(data: &DataDir, live: &LiveIdentity) {
+/// Loads the credentials that [`OwnIdentity::save_former_credentials`] saved, and removes expired ones.
+fn load_former_credentials(data: &DataDir, live: &LiveIdentity) {
     let former = data.former_identity();
     if !former.exists() {
         return;

@@ -52,7 +52,7 @@ impl ViewInputs {
     fn sources(&mut self) -> ViewSources {
         let registry = self.registry.borrow_and_update().clone();
         let status = self.status.borrow_and_update().clone();
-        let agreement = status.agreement(&registry);
+        let agreement = status.freshness(&registry);
         ViewSources {
             site: self.site.clone(),
             registry,
@@ -97,7 +97,7 @@ pub fn start(mut inputs: ViewInputs, shutdown: CancellationToken) -> watch::Rece
                 () = shutdown.cancelled() => return,
                 alive = inputs.changed() => if !alive { return },
             }
-            if let Some(next) = builder.next(inputs.sources()) {
+            if let Some(next) = builder.build_if_changed(inputs.sources()) {
                 publish.send_replace(next);
             }
         }

@@ -113,7 +113,7 @@ async fn serve_membership(
     } else {
         wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.state.peers).await;
     }
-    gateway.outbound.withdraw().await;
+    gateway.outbound.withdraw_address().await;
     shutdown.cancel();
     gateway.finish().await;
     Ok(ControlFlow::Break(()))
@@ -461,7 +461,7 @@ impl GatewayContext {
         let telemetry = retry_while_in_use(async || TelemetryListeners::bind(&self.config.listen).await).await?;
         let metrics = Exposition::new(state.clone(), metrics, self.plane.metrics().clone());
         self.tasks.spawn(telemetry.serve(state.clone(), metrics.clone(), self.shutdown.clone()));
-        self.tasks.spawn(events::record(state.clone(), self.shutdown.clone()));
+        self.tasks.spawn(events::start_journal(state.clone(), self.shutdown.clone()));
         self.tasks.spawn(admin.serve(state, metrics, self.shutdown.clone()));
         Ok(())
     }

@@ -15,7 +15,7 @@ pub(crate) use graph::graph;
 use isthmus_api::{Calls, Part, Sum};
 pub(crate) use overview::overview;
 pub(crate) use period::{over, steadied};
-pub(crate) use services::{service, services};
+pub(crate) use services::{service, service_rows};
 
 /// The name of callers without an identity.
 const OUTSIDE: &str = "outside";

@@ -40,7 +40,7 @@ const QUEUED_EVENTS_MAX: usize = 2_500;
 type Observations = BTreeMap<EventKey, Observation>;
 
 /// Loads the journal, and returns the task that updates and saves it until `shutdown`.
-pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
+pub(crate) fn start_journal(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
     match load(&state.config.data_dir) {
         Ok(journal) => *state.live.journal() = journal,
         Err(error) => tracing::warn!(%error, "cannot read the event journal; starting with an empty journal"),
@@ -53,7 +53,7 @@ pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Fut
             }
         };
         let following = detect_events(&state, |event| {
-            log(&event);
+            log_event(&event);
             unsaved.notify_one();
             if state.pod.is_some() {
                 // If the queue is full because the API server is unavailable, skip the Kubernetes Event. The journal
@@ -70,16 +70,17 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
     sleep(STARTUP_GRACE).await;
     let mut views = state.snapshots.clone();
     let mut before = state.read(SystemTime::now().into());
-    let (mut services, mut callers) = (services::ServiceEvents::of(&before), callers::CallerEvents::default());
+    let (mut services, mut callers) =
+        (services::ServiceEvents::from_snapshot(&before), callers::CallerEvents::default());
     let mut federation = federation::FederationEvents::default();
     loop {
         views.mark_unchanged();
         let now = state.read(SystemTime::now().into());
         let mut changes = services.update(&before, &now);
-        changes.extend(federation.since(&before, &now));
+        changes.extend(federation.changes_since(&before, &now));
         // Observations from the view override observations from callers, because they name a more precise cause.
-        let mut states = callers.states(state, &now);
-        states.extend(services.states().chain(federation::states(&now)));
+        let mut states = callers.current_observations(state, &now);
+        states.extend(services.current_observations().chain(federation::current_observations(&now)));
         let news = state.live.journal().update(now.now, states, changes);
         news.into_iter().for_each(&report);
         before = now;
@@ -112,7 +113,7 @@ async fn save_on_change(state: &AdminState, unsaved: &Notify, shutdown: &Cancell
     }
 }
 
-fn log(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
+fn log_event(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
     let (kind, service) = (key.kind, key.service.as_ref().map(tracing::field::display));
     match (duration_ms, ended_at) {
         (Some(_), Some(_)) => tracing::info!(?kind, service, "ended: {text}"),

@@ -21,7 +21,7 @@ use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::GatewaySnapshot;
 pub(crate) use caller::{ExplainedCaller, OutboundHop};
-pub(crate) use direct::direct_call;
+pub(crate) use direct::simulate_direct_call;
 pub(crate) use name::called_port;
 
 /// The status of a dry run that is refused because it has no JWT.
@@ -58,13 +58,13 @@ use StepResult::{Bad, Good, Untried};
 /// Evaluates the steps up to the first failure, and suggests a remedy.
 pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     let way: [(&str, &dyn Fn() -> StepResult); 7] = [
-        ("name", &|| facts.name()),
+        ("name", &|| facts.check_name()),
         ("catalog", &|| facts.check_sidecar()),
-        ("route", &|| facts.route()),
-        ("gateway", &|| facts.gateway()),
-        ("identity", &|| facts.identity()),
-        ("policy", &|| facts.policy()),
-        ("instance", &|| facts.instance()),
+        ("route", &|| facts.check_route()),
+        ("gateway", &|| facts.check_gateway()),
+        ("identity", &|| facts.check_identity()),
+        ("policy", &|| facts.check_policy()),
+        ("instance", &|| facts.check_instance()),
     ];
     let (mut steps, mut remedy, mut is_known) = (Vec::new(), None, true);
     for (name, look) in way {
@@ -161,7 +161,7 @@ impl Facts<'_> {
         }
     }
 
-    fn gateway(&self) -> StepResult {
+    fn check_gateway(&self) -> StepResult {
         let own = self.own_cluster();
         let is_left = |cluster: &ClusterName| self.asked.without.as_ref() != Some(cluster);
         let remotes = || {
@@ -193,7 +193,7 @@ impl Facts<'_> {
                 false => format!("{own} reaches {}", listed(hosts.iter())),
             };
             let kubectl =
-                self.now.command_in("kubectl", remotes().next().map_or("", |remote| remote.cluster.name.as_str()));
+                self.now.command_prefix("kubectl", remotes().next().map_or("", |remote| remote.cluster.name.as_str()));
             let look =
                 if self.now.is_in_pod { format!(" (`{kubectl} -n isthmus-system get pods`)") } else { String::new() };
             let remedy = format!("check that it runs{look}, and that {path}; `isthmus problem list` has the errors");
@@ -222,7 +222,7 @@ impl Facts<'_> {
     }
 
     /// Attributes an identity failure to clock skew or an expired certificate, or else to the dry run's reason.
-    fn distrust(&self, dry_run_result: &DryRunResult) -> StepResult {
+    fn explain_identity_failure(&self, dry_run_result: &DryRunResult) -> StepResult {
         let by_ntp = || "set that machine's clock, and keep it right: `timedatectl set-ntp true`".to_owned();
         let clocks = self.now.clocks_apart();
         if let Some((cluster, ahead)) = clocks.iter().find(|(cluster, _)| cluster.as_str() == dry_run_result.cluster) {
@@ -248,13 +248,13 @@ impl Facts<'_> {
         Bad(dry_run_result.reason.clone(), remedy.to_owned())
     }
 
-    fn identity(&self) -> StepResult {
+    fn check_identity(&self) -> StepResult {
         if self.caller.first_hop == OutboundHop::Direct {
             return Good("the call has no federation identity".to_owned());
         }
         let ends = self.caller.sidecars.first().and_then(|caller| caller.certificate_ends);
         let left = ends.map(|ends| ends.0.saturating_sub(self.now.now.0));
-        let refused = |dry_run_result: &DryRunResult| self.distrust(dry_run_result);
+        let refused = |dry_run_result: &DryRunResult| self.explain_identity_failure(dry_run_result);
         self.tried(Cause::Identity, refused, |_| {
             let left = left.map(|left| format!("; the caller's certificate is valid for {}", span(left)));
             let whose = if self.caller.first_hop == OutboundHop::Gateway {
@@ -266,7 +266,7 @@ impl Facts<'_> {
         })
     }
 
-    fn policy(&self) -> StepResult {
+    fn check_policy(&self) -> StepResult {
         let denied = |dry_run_result: &DryRunResult| {
             if dry_run_result.backend.is_empty() {
                 return Bad(dry_run_result.reason.clone(), "add the service to that list".to_owned());
@@ -298,7 +298,7 @@ impl Facts<'_> {
                 dry_run_result.reason.split_once("AuthorizationPolicy ").and_then(|(_, name)| name.split(' ').next());
             let edit = match policy.and_then(|name| NamespacedName::try_from(name.to_owned()).ok()) {
                 Some(policy) if self.now.is_in_pod => {
-                    let kubectl = self.now.command_in("kubectl", &dry_run_result.cluster);
+                    let kubectl = self.now.command_prefix("kubectl", &dry_run_result.cluster);
                     format!(": `{kubectl} -n {} edit authorizationpolicy {}`", policy.namespace, policy.name)
                 }
                 _ => String::new(),
@@ -328,7 +328,7 @@ impl Facts<'_> {
         listed(here.into_iter().chain(there))
     }
 
-    fn instance(&self) -> StepResult {
+    fn check_instance(&self) -> StepResult {
         let ready = || self.ready_counts();
         let refused = |result: &DryRunResult| {
             let service = self.backend().map_or(&self.asked.to, |service| &service.name);
@@ -356,8 +356,9 @@ impl Facts<'_> {
                     .backend()
                     .and_then(|one| one.remotes.first())
                     .filter(|_| !self.now.source.catalog.services.contains_key(service));
-                let kubectl =
-                    self.now.command_in("kubectl", remote.map_or(self.own_cluster(), |one| &one.cluster.name).as_str());
+                let kubectl = self
+                    .now
+                    .command_prefix("kubectl", remote.map_or(self.own_cluster(), |one| &one.cluster.name).as_str());
                 let remedy = format!(
                     "start a pod, or compare the labels of the pods with the selector: `{kubectl} -n {namespace} describe service {name}`"
                 );

@@ -64,7 +64,7 @@ pub async fn start(
 ) -> anyhow::Result<()> {
     let certificates = PublicCertificates::default();
     let stamps = file_stamps(&config.certificates);
-    let reading = certificates.read(&config.certificates).context("ingress.certificates")?;
+    let reading = certificates.load_directory(&config.certificates).context("ingress.certificates")?;
     if let Some(error) = reading.failed.into_iter().next() {
         // At startup there is no earlier certificate to keep, and the operator sees the error.
         return Err(error).context("ingress.certificates");
@@ -92,7 +92,7 @@ async fn reload_on_change(directory: PathBuf, certificates: PublicCertificates, 
             continue;
         }
         known = now;
-        match certificates.read(&directory) {
+        match certificates.load_directory(&directory) {
             Ok(LoadedCertificates { in_use: shown, failed }) => {
                 tracing::info!(shown, "the certificates for requests from outside were read again");
                 for error in failed {

@@ -99,7 +99,7 @@ impl Live {
     }
 
     /// Records the calls that `reporter` counted during the last `covers`.
-    pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, CallCounts)>) {
+    pub fn record_calls(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, CallCounts)>) {
         let now = self.began.elapsed();
         let mut history = self.history.lock();
         for (edge, tally) in calls {
@@ -156,7 +156,7 @@ impl Live {
         loop {
             sleep(REPORT_INTERVAL_VIEWED).await;
             let (covers, calls) = plane.take_calls();
-            self.record("", covers, calls);
+            self.record_calls("", covers, calls);
         }
     }
 }

@@ -47,7 +47,7 @@ async fn follow_settings(defaults: TelemetrySettings, state: AdminState, plane: 
         let current = view.borrow_and_update().clone();
         let targets = [PolicyTarget::Workload(None, own), PolicyTarget::Ingress(&[])];
         let objects = targets.into_iter().flat_map(|target| current.telemetry_for(target));
-        plane.telemetry().follow(Arc::new(defaults.with(objects)));
+        plane.telemetry().set_settings(Arc::new(defaults.with(objects)));
         if view.changed().await.is_err() {
             return;
         }

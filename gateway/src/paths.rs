@@ -138,7 +138,7 @@ impl PathTable {
     }
 
     /// Subscribes to the reachability report that this gateway sends to other gateways.
-    pub(crate) fn links(&self) -> watch::Receiver<Arc<ReachabilityReport>> {
+    pub(crate) fn watch_reachability(&self) -> watch::Receiver<Arc<ReachabilityReport>> {
         self.0.links.subscribe()
     }
 
@@ -152,16 +152,16 @@ impl PathTable {
     }
 
     pub(crate) fn set_demand(&self, demand: WatchDemand) {
-        publish(&self.0.demand, demand);
+        publish_if_changed(&self.0.demand, demand);
     }
 
     /// Watches the addresses at which data planes reach other gateways.
-    pub(crate) fn targets(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>> {
+    pub(crate) fn watch_dial_targets(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>> {
         self.0.targets.subscribe()
     }
 
     /// Watches this gateway's own addresses.
-    pub(crate) fn addresses(&self) -> watch::Receiver<Option<GatewayAddresses>> {
+    pub(crate) fn watch_own_addresses(&self) -> watch::Receiver<Option<GatewayAddresses>> {
         self.0.addresses.subscribe()
     }
 
@@ -177,7 +177,7 @@ impl PathTable {
 }
 
 /// Publishes `next` unless it equals the last value.
-fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
+pub(crate) fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
     sender.send_if_modified(|last| {
         **last != next && {
             *last = Arc::new(next);

@@ -118,7 +118,7 @@ struct ProgramKey<'a> {
     url: &'a str,
 }
 
-fn parts(key: &str) -> ProgramKey<'_> {
+fn parse_program_key(key: &str) -> ProgramKey<'_> {
     let mut parts = key.splitn(3, ' ');
     let mut next = || parts.next().filter(|part| !part.is_empty());
     ProgramKey {
@@ -170,10 +170,10 @@ impl PluginFetcher {
             });
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
-                event = self.digests.next() => match event {
+                event = self.digests.next_event() => match event {
                     CacheEvent::Due => self.fetch(),
                     CacheEvent::Fetched(key, Some(error)) => {
-                        tracing::warn!(program = parts(&key).url, %error, "cannot fetch the program of a plug-in");
+                        tracing::warn!(program = parse_program_key(&key).url, %error, "cannot fetch the program of a plug-in");
                     }
                     CacheEvent::Fetched(_, None) => {}
                 }
@@ -212,7 +212,7 @@ impl PluginFetcher {
         digests.fetch(move |key| {
             let (outside, places, secrets) = (outside.clone(), places.clone(), secrets.clone());
             async move {
-                let ProgramKey { digest: expected, secret, url } = parts(&key);
+                let ProgramKey { digest: expected, secret, url } = parse_program_key(&key);
                 let login = secret
                     .as_ref()
                     .map_or(Login::None, |name| secrets.get(name).map_or(Login::Missing(name), Login::Secret));
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn an_address_may_have_spaces() {
-        let ProgramKey { digest, secret, url } = parts(" shop/login file://my filter.wasm");
+        let ProgramKey { digest, secret, url } = parse_program_key(" shop/login file://my filter.wasm");
         assert_eq!(
             (digest, secret.map(|name| name.name), url),
             (None, Some("login".to_owned()), "file://my filter.wasm")

@@ -41,7 +41,7 @@ fn probe_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
     let ports = catalog.services.values().flat_map(|service| {
         let http: BTreeSet<u16> =
             service.ports.iter().filter(|port| port.protocol.is_http()).map(|port| port.port).collect();
-        service.ready().flat_map(move |endpoint| {
+        service.ready_endpoints().flat_map(move |endpoint| {
             let has_sidecar = endpoint.sidecar_port.is_some();
             let applications = endpoint.ports.iter().filter(|(port, _)| http.contains(port));
             let applications = applications.map(|(_, target)| (*target, has_sidecar));

@@ -76,8 +76,8 @@ enum RotationStep {
 
 /// Decides the next step. `lacking` sidecars still fail the requirement that was set `since_asked` ago; the gateway
 /// started `since_start` ago.
-fn next_step(lacking: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
-    match lacking {
+fn next_step(pending_sidecars: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
+    match pending_sidecars {
         _ if since_start < RETURN_WITHIN => RotationStep::Wait,
         0 => RotationStep::Acknowledge,
         _ if since_asked >= GIVEN_UP_AFTER => RotationStep::Acknowledge,

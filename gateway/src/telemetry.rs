@@ -204,7 +204,7 @@ impl Gauges {
         self.outages.set(int(now.problems().problems.iter().filter(|problem| problem.is_outage()).count()));
         let services_stale = now.source.stale_since.map_or(0, |since| long(now.now.since(since.into()).as_secs()));
         self.services_stale_seconds.set(services_stale);
-        let issuance = now.issuance();
+        let issuance = now.issuance_status();
         self.issuance_waiting.set(int(issuance.waiting));
         self.issuance_wait_seconds.set(issuance.longest_wait_ms.map_or(0, |wait| long(wait / 1000)));
         self.certificates_end.set(issuance.own_certificates_end.map_or(0, |end| long(end.0 / 1000)));

@@ -71,7 +71,7 @@ impl JwksFetcher {
             });
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
-                event = self.issuers.next() => match event {
+                event = self.issuers.next_event() => match event {
                     CacheEvent::Due => self.fetch(),
                     CacheEvent::Fetched(address, Some(error)) => {
                         let keeps = self.issuers.get(&address).map_or(0, |keys| keys.len());

@@ -124,7 +124,7 @@ impl DesiredListeners {
     }
 
     /// Returns the listener changes since the last catalog, for ports that were assigned in Kubernetes.
-    fn follow_imports(&mut self, ip: IpAddr, catalog: &LocalCatalog) -> ListenerDiff {
+    fn diff_import_listeners(&mut self, ip: IpAddr, catalog: &LocalCatalog) -> ListenerDiff {
         let next = catalog.imports.as_ref().map(|imports| imports.services.clone()).unwrap_or_default();
         let before = std::mem::replace(&mut self.imports, next);
         ListenerDiff::new(before.diff(&self.imports), |name, import| {
@@ -134,7 +134,9 @@ impl DesiredListeners {
                     (service, Extent::Instance(import.addresses.first().copied().unwrap_or(ip)))
                 }
                 Some((service, None)) => (service, Extent::Diverted),
-                Some((service, cluster)) => (service, Extent::Exporter(AliasId::of(service, cluster.as_ref()))),
+                Some((service, cluster)) => {
+                    (service, Extent::Exporter(AliasId::for_service(service, cluster.as_ref())))
+                }
             };
             import
                 .ports
@@ -240,7 +242,7 @@ impl VipListeners {
                 VipBinding::Virtual | VipBinding::Redirected(_) => wanted.diff_listeners(&current),
                 VipBinding::Assigned(ip, catalog) => {
                     let catalog = catalog.borrow_and_update().clone();
-                    wanted.follow_imports(*ip, &catalog)
+                    wanted.diff_import_listeners(*ip, &catalog)
                 }
             };
             self.apply(change, &shutdown);
@@ -457,7 +459,7 @@ mod tests {
             (&[(80, 20_001), (82, 20_002)], &[(81, 20_002)], &[(82, 20_002)]),
             (&[(82, 20_002)], &[(80, 20_001)], &[]),
         ] {
-            let change = wanted.follow_imports(ip, &catalog(next));
+            let change = wanted.diff_import_listeners(ip, &catalog(next));
             assert_eq!((ports(change.withdrawn), ports(change.added)), (withdrawn.to_vec(), added.to_vec()));
         }
     }

@@ -303,7 +303,7 @@ impl Agent {
             // instead, which is always valid; its certificates name no token.
             let by_account = matches!(self.config.introduction, BootstrapAuth::ServiceAccount { .. });
             let certified = !by_account && self.identity.trust().is_some() && self.identity.id().is_some();
-            let (gateway, proof) = self.attempts.next(certified);
+            let (gateway, proof) = self.attempts.next_attempt(certified);
             let Err(error) = Box::pin(session::run(&mut self, &gateway, proof)).await;
             self.on_detached(&gateway, proof, &error);
             tokio::time::sleep(self.attempts.next_backoff(random())).await;

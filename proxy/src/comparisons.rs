@@ -45,10 +45,10 @@ impl Comparisons {
     }
 
     /// Adds the results of other data planes.
-    pub fn add_pooled(&self, pooled: &[ComparisonReport]) {
+    pub fn add_pooled_results(&self, pooled: &[ComparisonReport]) {
         for ComparisonReport { subject, results, .. } in pooled {
             if let Some(shared) = self.pending.lock().get(subject).and_then(Weak::upgrade) {
-                shared.lock().add_pooled(results, shared.seconds_since_start(Instant::now()));
+                shared.lock().add_pooled_results(results, shared.seconds_since_start(Instant::now()));
             }
         }
     }
@@ -78,7 +78,7 @@ impl SharedComparison {
     }
 
     /// Returns the destination to which a call is diverted from the `planned` cluster, or `None` if it is not diverted.
-    pub(crate) fn redirect(&self, planned: Option<&ClusterName>, random: u64, now: Instant) -> Option<Group> {
+    pub(crate) fn diversion_target(&self, planned: Option<&ClusterName>, random: u64, now: Instant) -> Option<Group> {
         self.lock().redirect(planned, (random & 0xFFFF) as f64 / 65_536.0, self.seconds_since_start(now))
     }
 

@@ -148,7 +148,7 @@ fn read(top: &mut ConfigSection<'_>, path: &Path) -> Option<SidecarConfig> {
     let beside = path.parent().unwrap_or(Path::new(""));
     let introduced = introduction::read(top, beside);
     let own = top.required("workload_address", str::parse::<IpAddr>);
-    let second_address = top.value("workload_addresses", |all| pod::second_address(all, own)).flatten();
+    let second_address = top.value("workload_addresses", |all| pod::other_family_address(all, own)).flatten();
     let listen = SidecarListeners::read(top, own);
     let [service_cidrs, pod_cidrs] = ["service_cidrs", "pod_cidrs"].map(|field| {
         let listed = top.list(field, usize::MAX, parse_network).unwrap_or_default();
@@ -166,9 +166,10 @@ fn read(top: &mut ConfigSection<'_>, path: &Path) -> Option<SidecarConfig> {
     let state_dir = state_dir.map_or_else(|| path.with_extension("state"), |given| beside.join(given));
     let workload_api = top.optional_section("workload_api", workload_api::read);
     let istio = top.optional_section("istio", |section| istio::read(section, beside));
-    let health_checks = top.section("probes", |checks| checks.named_sections(pod::health_check)).into_iter().collect();
-    let application_metrics = top.optional_section("application_metrics", pod::application_metrics);
-    let redirect_test = top.optional_section("redirect_test", pod::redirect_test);
+    let health_checks =
+        top.section("probes", |checks| checks.named_sections(pod::read_health_check)).into_iter().collect();
+    let application_metrics = top.optional_section("application_metrics", pod::read_application_metrics);
+    let redirect_test = top.optional_section("redirect_test", pod::read_redirect_test);
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_TIMEOUT_DEFAULT);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let (Introduced { trust_domain, introduction, token_source }, listen) = (introduced?, listen?);

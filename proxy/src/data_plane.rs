@@ -61,7 +61,7 @@ impl EmptyServices {
 
     /// Returns the recorded services that still have no instance.
     #[must_use]
-    pub fn still_empty(&self, view: &View) -> Vec<ServiceName> {
+    pub fn still_without_instances(&self, view: &View) -> Vec<ServiceName> {
         let mut called = self.0.lock();
         called.retain(|name| view.services.get(name).is_some_and(|service| !service.has_instances()));
         called.iter().cloned().collect()
@@ -312,7 +312,7 @@ impl DataPlane {
         &self.0.sessions
     }
 
-    pub(crate) fn applications(&self) -> &application::ApplicationPool {
+    pub(crate) fn application_pool(&self) -> &application::ApplicationPool {
         &self.0.applications
     }
 
@@ -339,7 +339,7 @@ impl DataPlane {
     }
 
     /// The resolver for external hosts.
-    pub(crate) fn names(&self) -> &CachingResolver {
+    pub(crate) fn dns_resolver(&self) -> &CachingResolver {
         &self.0.names
     }
 
@@ -386,11 +386,11 @@ impl DataPlane {
         self.look_up(timeout, |view| view.find_address(address)).await
     }
 
-    async fn look_up(&self, patience: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
+    async fn look_up(&self, wait_max: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
         let found = look(&self.view());
         match (&found, &self.0.demand) {
             (Lookup::NotRequested(_), Some(demand)) => {
-                let answer = Box::pin(tokio::time::timeout(patience, self.subscribe_and_wait(demand, look)));
+                let answer = Box::pin(tokio::time::timeout(wait_max, self.subscribe_and_wait(demand, look)));
                 answer.await.unwrap_or(found)
             }
             _ => found,
@@ -426,9 +426,9 @@ async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Wea
     while view.changed().await.is_ok() {
         let Some(plane) = plane.upgrade() else { return };
         let after = view.borrow_and_update().clone();
-        plane.balancer.note_changes(&before, &after, Instant::now());
+        plane.balancer.record_view_changes(&before, &after, Instant::now());
         if plane.agent.is_some() {
-            plane.neighbours.note_changes(&before, &after);
+            plane.neighbours.record_view_changes(&before, &after);
         }
         before = after;
     }

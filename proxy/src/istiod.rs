@@ -68,7 +68,7 @@ impl Istiod {
         let ((publish, state), until) = (watch::channel(IstiodState::default()), Gauge::default());
         let help = "When the certificate from istiod ends; 0 without one";
         registry.register("isthmus_istio_certified_until_timestamp_seconds", help, until.clone());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(keep(config, publish, until)));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(keep_certificate_renewed(config, publish, until)));
         Self(state)
     }
 
@@ -96,12 +96,12 @@ impl Istiod {
     }
 }
 
-async fn keep(config: IstioConfig, state: watch::Sender<IstiodState>, until: Gauge) {
+async fn keep_certificate_renewed(config: IstioConfig, state: watch::Sender<IstiodState>, expiry_gauge: Gauge) {
     let read_roots = || std::fs::read_to_string(config.directory.join(ROOTS_FILE));
     let mut pause = RETRY_AFTER;
     loop {
         let roots = read_roots();
-        let credentials = match request(&config, &roots).await {
+        let credentials = match request_certificate(&config, &roots).await {
             Ok(credentials) => Arc::new(credentials),
             Err(failure) => {
                 let is_new = state.borrow().failure.as_ref().is_none_or(|(known, _)| *known != failure);
@@ -116,7 +116,7 @@ async fn keep(config: IstioConfig, state: watch::Sender<IstiodState>, until: Gau
         };
         let (now, end) = (SystemTime::now(), credentials.not_after());
         let left = end.duration_since(now).unwrap_or_default();
-        until.set(end.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed()));
+        expiry_gauge.set(end.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed()));
         tracing::info!(valid_secs = left.as_secs(), "got a certificate from istiod");
         state.send_replace(IstiodState { credentials: Some(credentials), failure: None });
         pause = RETRY_AFTER;
@@ -129,7 +129,10 @@ async fn keep(config: IstioConfig, state: watch::Sender<IstiodState>, until: Gau
     }
 }
 
-async fn request(config: &IstioConfig, roots: &io::Result<String>) -> Result<IstioCredentials, IstiodError> {
+async fn request_certificate(
+    config: &IstioConfig,
+    roots: &io::Result<String>,
+) -> Result<IstioCredentials, IstiodError> {
     let file = config.directory.join(ROOTS_FILE);
     let roots =
         roots.as_ref().map_err(|error| IstiodError::Absent(format!("cannot read {}: {error}", file.display())))?;

@@ -56,7 +56,7 @@ impl BoundListener {
         // A service's address is virtual: it is routed to the machine, and no interface has it.
         let owner =
             if matches!(role, ListenerRole::Service { .. }) { AddressKind::RoutedRange } else { AddressKind::Machine };
-        Ok(Self::new(LimitedListener::bind_owned(address, owner, role.direction())?, plane, role))
+        Ok(Self::new(LimitedListener::bind_with_kind(address, owner, role.direction())?, plane, role))
     }
 
     /// Serves the connections of `accepting`.

@@ -315,18 +315,18 @@ impl Metrics {
 
     /// Counts a request or connection if a policy in a dry run would have denied it.
     pub(crate) fn count_dry_run(&self, permitted: &Permitted) {
-        if let Some(audited) = permitted.audited().filter(|audited| audited.would_deny) {
+        if let Some(audited) = permitted.audit_match().filter(|audited| audited.would_deny) {
             self.dry_run_denials.get_or_create(&PolicyLabels { policy: audited.policy.to_string() }).inc();
         }
     }
 
     /// Counts a failed handshake.
-    pub fn handshake_failed(&self, reason: FailureReason) {
+    pub fn count_failed_handshake(&self, reason: FailureReason) {
         self.handshakes_failed.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     /// Counts a connection that a limit has refused.
-    pub fn refuse(&self, reason: FailureReason) {
+    pub fn count_refusal(&self, reason: FailureReason) {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 }

@@ -86,7 +86,7 @@ impl Observer {
     }
 
     /// The pair of a call that this data plane makes to `destination`.
-    pub(crate) fn outgoing(
+    pub(crate) fn outbound_pair(
         &self,
         protocol: CallProtocol,
         service: CalledDestination,
@@ -98,7 +98,7 @@ impl Observer {
 
     /// The pair of a call from `source` to this data plane. `stands_in` is true at a gateway that receives the call for
     /// an instance without a sidecar.
-    pub(crate) fn incoming(
+    pub(crate) fn inbound_pair(
         &self,
         protocol: CallProtocol,
         service: CalledDestination,
@@ -113,12 +113,12 @@ impl Observer {
     }
 
     /// An instance of the own cluster without a sidecar: only its cluster is known.
-    pub(crate) fn local_instance(&self) -> PairEnd {
+    pub(crate) fn local_instance_end(&self) -> PairEnd {
         PairEnd { cluster: self.identity.id().map(|id| id.trust_domain.cluster), ..PairEnd::default() }
     }
 
     /// An instance with a sidecar of Istio, which is in the own cluster.
-    pub(crate) fn istio_instance(&self, workload: &WorkloadName) -> PairEnd {
+    pub(crate) fn istio_instance_end(&self, workload: &WorkloadName) -> PairEnd {
         let id = self.identity.id().map(|own| SpiffeId::workload(own.trust_domain, workload.clone()));
         id.map(|id| PairEnd::of(id, None)).unwrap_or_default()
     }

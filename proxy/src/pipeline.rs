@@ -82,7 +82,7 @@ use crate::net::copy::CloseConditions;
 pub(crate) fn run(connection: Arc<Connection>, mut request: Request<RequestBody>) -> Answering {
     let record = RequestRecord::new(connection.clone(), &mut request);
     let mut underway = Underway { exchange: Exchange::new(request), record };
-    let read = read::read(&connection, &mut underway.exchange, &mut underway.record);
+    let read = read::read_request_head(&connection, &mut underway.exchange, &mut underway.record);
     Box::pin(async move {
         // The idle timer belongs to the stream's task. With HTTP/2, that task only begins here.
         let idle = IdleTimer::current();
@@ -98,7 +98,7 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<RequestBody>
         let served = match &idle {
             None => serving.await,
             Some(idle) => {
-                let _part = idle.part();
+                let _part = idle.begin_transfer();
                 let served = tokio::select! {
                     biased;
                     () = idle.expired() => Err(Error::idle_timeout(idle.has_whole_request())),
@@ -137,11 +137,12 @@ async fn run_stages(
     if let Some(upgrade) = exchange.upgrade.take() {
         record.is_upgraded = is_accepted(&response);
         let held = (connection.permit.clone(), permit.clone());
-        let until = CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.departure() };
-        response = upgrade.answer(response, &connection.life, until, held);
+        let until =
+            CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.wait_for_departure() };
+        response = upgrade.respond_and_tunnel(response, &connection.life, until, held);
     }
     Ok(match permit {
-        Some(permit) => response.map(|body| body.holding(permit)),
+        Some(permit) => response.map(|body| body.hold_until_end(permit)),
         None => response,
     })
 }
@@ -171,7 +172,7 @@ async fn serve_outbound(
     let Some(routes) = called.service.routes.for_port(port) else {
         return Box::pin(forward::to_service(connection, called, exchange, None, record)).await;
     };
-    let head = MatchedHead::new(&exchange.request, [port; 2], routes.compare_paths())?;
+    let head = MatchedHead::new(&exchange.request, [port; 2], routes.has_path_match())?;
     let matched = {
         // An HTTP/1.0 request may have no `Host`.
         let written = || exchange.authority(Scheme::Http).map(|authority| authority.host);
@@ -257,7 +258,7 @@ fn authorize_landing(
         ConnectionScope::Application(target) => {
             target.services.first().inspect(|service| record.set_service(service, 0));
             let endpoints = target.authorize(connection, Some(exchange))?;
-            connection.note_plaintext();
+            connection.report_plaintext_client();
             Ok(endpoints)
         }
         ConnectionScope::Authority

@@ -151,7 +151,7 @@ enum ProcessState {
 
 impl PluginProcess {
     /// Returns the link to the process, waiting up to [`READY_WITHIN`] while it starts. `None` if it is not ready.
-    pub(crate) async fn link(&self) -> Option<Arc<PluginLink>> {
+    pub(crate) async fn wait_for_link(&self) -> Option<Arc<PluginLink>> {
         let mut state = self.state.clone();
         let settled = timeout(READY_WITHIN, state.wait_for(|state| !matches!(state, ProcessState::Starting))).await;
         match settled.ok()?.ok()?.clone() {
@@ -216,7 +216,7 @@ impl Plugins {
     fn publish(&self, kept: &BTreeMap<NamespacedName, PluginVersions>) {
         let mut running: Vec<Arc<PluginProcess>> =
             kept.values().filter_map(|versions| Some(versions.present.as_ref()?.running.clone())).collect();
-        running.sort_by(|one, other| one.plugin.rank(&one.name).cmp(&other.plugin.rank(&other.name)));
+        running.sort_by(|one, other| one.plugin.sort_key(&one.name).cmp(&other.plugin.sort_key(&other.name)));
         let states = kept.iter().map(|(name, versions)| (name.clone(), versions.state())).collect();
         self.0.states.send_if_modified(|known| {
             let is_new = *known != states;

@@ -71,7 +71,7 @@ impl RedirectArgs {
     ///
     /// # Errors
     /// The first invalid argument.
-    pub fn read(arguments: &[String]) -> Result<Self, String> {
+    pub fn from_arguments(arguments: &[String]) -> Result<Self, String> {
         Self::try_parse_from(arguments).map_err(|error| error.to_string().lines().next().unwrap_or_default().to_owned())
     }
 }
@@ -113,7 +113,7 @@ pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     }
     let chains = NftChains::new(args)?;
     if args.dry_run {
-        return Ok(io::stdout().write_all(nft::replace_script(table, &chains.all()).as_bytes())?);
+        return Ok(io::stdout().write_all(nft::replace_script(table, &chains.all_chains()).as_bytes())?);
     }
     if args.hold {
         hold_table(args, table, chains)
@@ -144,12 +144,12 @@ impl NftChains {
         Ok(Self { redirection, source_nat: rules::source_nat_chain(&args.uid) })
     }
 
-    fn all(&self) -> String {
+    fn all_chains(&self) -> String {
         format!("{}{}", self.redirection, self.source_nat)
     }
 
     fn install(&self, mut replace: impl FnMut(&str) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let Err(error) = replace(&self.all()) else { return Ok(()) };
+        let Err(error) = replace(&self.all_chains()) else { return Ok(()) };
         replace(&self.redirection)?;
         Ok(writeln!(io::stderr(), "the application will not see its callers' addresses: {error}")?)
     }
@@ -159,7 +159,7 @@ impl NftChains {
 /// instead would briefly leave the application's ports unprotected.
 fn hold_table(args: &RedirectArgs, table: &str, mut chains: NftChains) -> anyhow::Result<()> {
     let mut owner = nft::NftProcess::start()?;
-    chains.install(|text| owner.replace(table, text))?;
+    chains.install(|text| owner.replace_table(table, text))?;
     // systemd starts the sidecar or gateway after this message (sd_notify(3)).
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
@@ -169,7 +169,7 @@ fn hold_table(args: &RedirectArgs, table: &str, mut chains: NftChains) -> anyhow
         owner.ensure_running()?;
         // Skip an invalid configuration file: the sidecar reports the error.
         let Some(changed) = NftChains::new(args).ok().filter(|next| *next != chains) else { continue };
-        if let Err(error) = changed.install(|text| owner.replace(table, text)) {
+        if let Err(error) = changed.install(|text| owner.replace_table(table, text)) {
             writeln!(io::stderr(), "cannot update the nftables rules, keeping the previous ones: {error}")?;
         }
         chains = changed;

@@ -107,7 +107,7 @@ async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), SpanExpo
     } else {
         ("/v1/traces", "application/x-protobuf", message)
     };
-    let mut head = Request::new(RequestBody::ended());
+    let mut head = Request::new(RequestBody::empty());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = Uri::from_static(path);
     let host = format!("{}:{}", collector.host, collector.port);
@@ -177,7 +177,7 @@ async fn send_to_collector(
                 *request.headers_mut() = head.headers().clone();
                 request
             };
-            let sent = plane.applications().send(address, *is_grpc, Reuse::default(), &body, &request);
+            let sent = plane.application_pool().send(address, *is_grpc, Reuse::default(), &body, &request);
             Box::pin(sent).await?
         }
     };

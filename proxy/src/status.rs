@@ -90,7 +90,7 @@ impl StatusListener {
         let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
-            let (connection, pending) = (connection(status.clone(), stream), entry.mark_pending());
+            let (connection, pending) = (serve_connection(status.clone(), stream), entry.mark_pending());
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
                 tokio::select! {
                     () = connection => {}
@@ -103,11 +103,11 @@ impl StatusListener {
     }
 }
 
-async fn connection(status: Arc<StatusContext>, stream: TcpStream) {
+async fn serve_connection(status: Arc<StatusContext>, stream: TcpStream) {
     let turn = Arc::new(ScrapePermit::new());
     let answer = |request: Request<RequestBody>| -> Answering {
         let (status, turn) = (status.clone(), turn.clone());
-        Box::pin(async move { status.answer(&request, &turn).await })
+        Box::pin(async move { status.handle_request(&request, &turn).await })
     };
     let drain = CancellationToken::new();
     let stream: BoxedStream = Box::new(stream);
@@ -129,12 +129,12 @@ struct StatusContext {
 }
 
 impl StatusContext {
-    async fn answer(&self, request: &Request<RequestBody>, turn: &ScrapePermit) -> Response<Body> {
+    async fn handle_request(&self, request: &Request<RequestBody>, scrape_permit: &ScrapePermit) -> Response<Body> {
         let path = request.uri().path();
         match (request.method(), path) {
             (&Method::GET | &Method::HEAD, "/metrics") => self.metrics_response(request.headers(), |own| own),
             (&Method::GET, MERGED_PATH) if let Some(scraper) = &self.scraper => {
-                let scraped = Box::pin(scraper.scrape(request.headers(), turn)).await;
+                let scraped = Box::pin(scraper.scrape(request.headers(), scrape_permit)).await;
                 self.metrics_response(&scraped.accept_headers(), |own| scraped.append_to(&own))
             }
             (&Method::GET | &Method::HEAD, "/readyz") => match self.unready() {

@@ -213,7 +213,7 @@ impl Federation {
         let plane = DataPlane::new(view, None, identity, metrics);
         self.running().planes.insert(host, plane.clone());
         // Disable the access log: it bypasses the test harness's output capture, and would bury the result.
-        plane.telemetry().follow(Arc::new(TelemetrySettings {
+        plane.telemetry().set_settings(Arc::new(TelemetrySettings {
             logged: PerSide::both(LogFilter::Off),
             ..TelemetrySettings::default()
         }));

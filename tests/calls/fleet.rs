@@ -128,7 +128,7 @@ async fn gateway(
         fixed(RegistryStatus { leader: Some(fixture::FOUNDER), voters: vec![fixture::FOUNDER], ..Default::default() });
     let (connector, quotas, health) =
         (GatewayConnector::new(&config).without_environment_proxy(), Quotas::new(status.clone()), table.subscribe());
-    let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct());
+    let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct_connector());
     let (attacher, dialed) = Attacher::new(dialer.clone(), connector.clone(), &identity, shutdown.clone());
     clusters.remove(&config.cluster);
     let view = fixed(Arc::new(View { clusters, ..View::empty(config.site(), Coverage::Complete) }));

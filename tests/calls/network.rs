@@ -118,9 +118,9 @@ impl Network {
             })
             .build()
             .expect("a runtime");
-        tcp::simulate(Some(Arc::new(network.clone())));
+        tcp::set_simulated_network(Some(Arc::new(network.clone())));
         let result = runtime.block_on(life(network));
-        tcp::simulate(None);
+        tcp::set_simulated_network(None);
         result
     }
 

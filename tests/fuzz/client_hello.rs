@@ -4,14 +4,14 @@
 use std::io::Read;
 
 use bolero::check;
-use isthmus_proxy::net::client_hello::{CLIENT_HELLO_MAX, ClientHelloError, ClientHelloProgress, sni};
+use isthmus_proxy::net::client_hello::{CLIENT_HELLO_MAX, ClientHelloError, ClientHelloProgress, parse_sni};
 use tokio_rustls::rustls::server::Acceptor;
 
 use crate::bends::{Bends, corpus};
 use crate::prefixes::{Answer, agree};
 
 fn read(bytes: &[u8]) -> Answer<ClientHelloProgress, ClientHelloError> {
-    match sni(bytes) {
+    match parse_sni(bytes) {
         Ok(ClientHelloProgress::NeedMore(total)) => Answer::NeedMore(total),
         other => Answer::Final(other),
     }
@@ -30,7 +30,7 @@ fn by_rustls(mut bytes: &[u8]) -> Option<Option<String>> {
 
 fn holds(bytes: &[u8]) {
     agree(bytes, read);
-    match sni(bytes) {
+    match parse_sni(bytes) {
         Ok(ClientHelloProgress::NeedMore(total)) => assert!(total <= CLIENT_HELLO_MAX),
         Ok(ClientHelloProgress::Sni(name)) => {
             assert_eq!(name, name.to_ascii_lowercase());
@@ -54,8 +54,9 @@ fn bent() {
 
 #[test]
 fn most_of_the_corpus_is_read_by_both() {
-    let both =
-        |bytes: &Vec<u8>| matches!(sni(bytes), Ok(ClientHelloProgress::Sni(_))) && by_rustls(bytes).flatten().is_some();
+    let both = |bytes: &Vec<u8>| {
+        matches!(parse_sni(bytes), Ok(ClientHelloProgress::Sni(_))) && by_rustls(bytes).flatten().is_some()
+    };
     let seeds = corpus("client_hello");
     assert!(2 * seeds.iter().filter(|seed| both(seed)).count() > seeds.len());
 }

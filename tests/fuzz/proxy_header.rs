@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use bolero::check;
 use bolero::generator::*;
-use isthmus_proxy::net::proxy_protocol::{ProxyHeader, ProxyHeaderError, ProxyHeaderProgress, header};
+use isthmus_proxy::net::proxy_protocol::{ProxyHeader, ProxyHeaderError, ProxyHeaderProgress, parse_header};
 
 use crate::bends::{Bends, corpus};
 use crate::prefixes::{Answer, agree};
@@ -13,7 +13,7 @@ use crate::prefixes::{Answer, agree};
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
 fn read(bytes: &[u8]) -> Answer<ProxyHeader, ProxyHeaderError> {
-    match header(bytes) {
+    match parse_header(bytes) {
         Ok(ProxyHeaderProgress::NeedMore(total)) => Answer::NeedMore(total),
         Ok(ProxyHeaderProgress::Header(header)) => Answer::Final(Ok(header)),
         Err(error) => Answer::Final(Err(error)),
@@ -51,9 +51,9 @@ fn is_as_written(bytes: &[u8], source: Option<SocketAddr>) {
 
 fn holds(bytes: &[u8]) {
     agree(bytes, read);
-    if let Ok(ProxyHeaderProgress::Header(ProxyHeader { source, len })) = header(bytes) {
+    if let Ok(ProxyHeaderProgress::Header(ProxyHeader { source, len })) = parse_header(bytes) {
         is_as_written(&bytes[..len], source);
-        assert_eq!(header(&bytes[..len]), header(bytes), "what follows is not looked at");
+        assert_eq!(parse_header(&bytes[..len]), parse_header(bytes), "what follows is not looked at");
     }
 }
 
@@ -171,7 +171,7 @@ fn written() {
         let bytes = written.bytes();
         let expected = ProxyHeader { source: Some(written.source()), len: bytes.len() };
         let followed = [&bytes[..], &written.connection].concat();
-        assert_eq!(header(&followed), Ok(ProxyHeaderProgress::Header(expected)), "{}", bytes.escape_ascii());
+        assert_eq!(parse_header(&followed), Ok(ProxyHeaderProgress::Header(expected)), "{}", bytes.escape_ascii());
         holds(&followed);
     });
 }

@@ -154,14 +154,14 @@ impl Host {
     /// Founds the federation and starts the gateway. Each simulation decides for itself whether to require signed
     /// commands.
     pub(crate) async fn found(&mut self) {
-        let mut member = member::found(&self.name, &self.data()).expect("founds");
-        fixture::without_roles(&mut member.founding);
+        let mut member = member::found_federation(&self.name, &self.data()).expect("founds");
+        fixture::disable_roles(&mut member.founding);
         self.run(member).await;
     }
 
     /// Founds a new federation with the root key that `keeper` holds, and starts the gateway.
     pub(crate) async fn found_under(&mut self, keeper: &Self) {
-        let member = member::resume(&keeper.name, &keeper.data()).expect("reads").expect("a member");
+        let member = member::load_enrollment(&keeper.name, &keeper.data()).expect("reads").expect("a member");
         let registry = keeper.handle().expect("it runs").registry().borrow().clone();
         let root = || {
             RootAuthority::unseal(
@@ -186,7 +186,7 @@ impl Host {
 
     /// Starts the gateway from the state on its disk.
     pub(crate) async fn start(&mut self) {
-        let member = member::resume(&self.name, &self.data()).expect("reads").expect("a member");
+        let member = member::load_enrollment(&self.name, &self.data()).expect("reads").expect("a member");
         self.run(member).await;
     }
 

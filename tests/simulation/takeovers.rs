@@ -160,7 +160,11 @@ async fn run_takeover_scenario(world: &mut World, is_double: bool, has_fence: bo
             "{problems:?}"
         );
         for host in (0..world.hosts.len()).filter(|host| lineage(*host) != lineage(1)) {
-            world.handle(host).follow(world.hosts[1].name.cluster.clone()).await.expect("the operator has chosen");
+            world
+                .handle(host)
+                .follow_registry_of(world.hosts[1].name.cluster.clone())
+                .await
+                .expect("the operator has chosen");
         }
     }
     for host in 0..world.hosts.len() {

@@ -22,7 +22,7 @@ pub(super) struct Admin(AdminClient);
 
 impl Admin {
     /// Returns the admin API of `cluster`.
-    pub(super) fn of(cluster: &DemoCluster) -> Self {
+    pub(super) fn from_cluster(cluster: &DemoCluster) -> Self {
         Self(AdminClient::new(AdminAddress::Socket(cluster.config.admin_socket())))
     }
 
@@ -51,7 +51,7 @@ impl Admin {
     }
 
     /// Creates a token with which `cluster` may join.
-    pub(super) async fn mint_join(&self, cluster: &DemoCluster) -> anyhow::Result<String> {
+    pub(super) async fn mint_join_token(&self, cluster: &DemoCluster) -> anyhow::Result<String> {
         // Request the keeper role: by default, a cluster without an open port joins as a guest.
         let invitation =
             Invitation { role: Some(ClusterRole::Keeper), ..Invitation::for_cluster(cluster.config.cluster.clone()) };
@@ -59,7 +59,7 @@ impl Admin {
     }
 
     /// Creates a token with which sidecars of `workload` get its identity.
-    pub(super) async fn mint_workload(&self, workload: &DemoWorkload) -> anyhow::Result<String> {
+    pub(super) async fn mint_workload_token(&self, workload: &DemoWorkload) -> anyhow::Result<String> {
         self.mint(Grant::Workload { workload: workload_name(workload) }, WORKLOAD_TTL).await
     }
 

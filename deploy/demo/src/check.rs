@@ -61,15 +61,15 @@ impl CheckContext<'_> {
         }
     }
 
-    fn east(&self) -> &DemoCluster {
+    fn east_cluster(&self) -> &DemoCluster {
         self.layout.founder()
     }
 
-    fn west(&self) -> &DemoCluster {
+    fn west_cluster(&self) -> &DemoCluster {
         self.layout.cluster("us-west")
     }
 
-    fn eu(&self) -> &DemoCluster {
+    fn eu_cluster(&self) -> &DemoCluster {
         self.layout.cluster("eu-central")
     }
 
@@ -77,7 +77,7 @@ impl CheckContext<'_> {
     /// members.
     async fn join(&self) -> anyhow::Result<String> {
         start::is_complete(self.layout).await?;
-        let status = Admin::of(self.east()).status().await?;
+        let status = Admin::from_cluster(self.east_cluster()).status().await?;
         let leader = status.registry.leader.and_then(|member| member.cluster).context("nobody leads the registry")?;
         let counts = status.clusters;
         let (clusters, voters) = (counts.up + counts.down + counts.unknown, status.registry.voters.len());
@@ -86,19 +86,21 @@ impl CheckContext<'_> {
 
     /// Calls over HTTP by all three paths; the call tree must be complete and every callee must know its caller.
     async fn call(&self) -> anyhow::Result<String> {
-        let page = call::through(self.west().config.listen.egress, service("productpage")).await.context("egress")?;
+        let page = call::get_via_proxy(self.west_cluster().config.listen.egress, service("productpage"))
+            .await
+            .context("egress")?;
         call::ensure_whole(&page)?;
         let gateway = call::text(&page, "/caller")?;
         ensure!(gateway.starts_with("spiffe://us-west.acme.mesh/"), "productpage was called by {gateway}");
-        let outbound = self.east().workload("productpage").outbound();
-        let reviews = call::through(outbound, service("reviews")).await.context("outbound")?;
+        let outbound = self.east_cluster().workload("productpage").outbound();
+        let reviews = call::get_via_proxy(outbound, service("reviews")).await.context("outbound")?;
         call::ensure_whole(&reviews)?;
         let caller = call::text(&reviews, "/caller")?;
         ensure!(caller == "spiffe://us-east.acme.mesh/ns/shop/sa/productpage", "reviews was called by {caller}");
         ensure!(call::text(&reviews, "/cluster")? == "us-east", "a local instance comes first");
         let details = service("details");
-        let vip = dns::address(self.eu().config.listen.dns, &service_name(details.name).host()).await?;
-        let answer = call::directly((vip, details.port).into(), details).await.context("virtual address")?;
+        let vip = dns::address(self.eu_cluster().config.listen.dns, &service_name(details.name).host()).await?;
+        let answer = call::get_directly((vip, details.port).into(), details).await.context("virtual address")?;
         ensure!(call::text(&answer, "/cluster")? == "us-east", "details runs in us-east only: {answer}");
         Ok(format!("egress of us-west, sidecar in us-east as {caller}, {vip} in eu-central"))
     }
@@ -106,12 +108,12 @@ impl CheckContext<'_> {
     /// Connects over plain TCP, by CONNECT and by virtual address.
     async fn tcp(&self) -> anyhow::Result<String> {
         let greeter = service("greeter");
-        let outbound = self.east().workload("productpage").outbound();
+        let outbound = self.east_cluster().workload("productpage").outbound();
         let connected = until(SETTLED_WITHIN, "a greeting by CONNECT", async || {
             call::greet(http::connect(outbound, &authority(greeter)).await?).await
         });
         let connected = connected.await?;
-        let vip = dns::address(self.east().config.listen.dns, &service_name(greeter.name).host()).await?;
+        let vip = dns::address(self.east_cluster().config.listen.dns, &service_name(greeter.name).host()).await?;
         let direct = until(SETTLED_WITHIN, "a greeting at the virtual address", async || {
             call::greet(tokio::net::TcpStream::connect((vip, greeter.port)).await?).await
         });

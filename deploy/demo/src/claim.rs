@@ -31,7 +31,7 @@ impl DemoLock {
         if flock(&directory, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!("another demo runs in {}: stop it, or give another --state-dir", layout.dir.display());
         }
-        let marks = layout.clusters.iter().map(mark).collect::<anyhow::Result<_>>()?;
+        let marks = layout.clusters.iter().map(bind_marker_socket).collect::<anyhow::Result<_>>()?;
         for address in listeners(layout) {
             // The listener is closed again at once; its process will bind it in a moment.
             TcpListener::bind(address).map_err(|error| explain(address, &error))?;
@@ -40,7 +40,7 @@ impl DemoLock {
     }
 }
 
-fn mark(cluster: &DemoCluster) -> anyhow::Result<UdpSocket> {
+fn bind_marker_socket(cluster: &DemoCluster) -> anyhow::Result<UdpSocket> {
     let [a, b, block, _] = match cluster.config.listen.east_west {
         SocketAddr::V4(address) => address.ip().octets(),
         SocketAddr::V6(_) => bail!("the demo's addresses are IPv4"),

@@ -32,7 +32,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
         if !cluster.manifests().exists() {
             create_directory(&cluster.manifests())?;
             for workload in &cluster.workloads {
-                write_file(&manifest_file(cluster, workload.service.name), &manifests(workload), FILE_MODE)?;
+                write_file(&manifest_file(cluster, workload.service.name), &render_manifests(workload), FILE_MODE)?;
             }
         }
         for workload in &cluster.workloads {
@@ -59,7 +59,7 @@ pub(super) fn manifest_file(cluster: &DemoCluster, service: &str) -> PathBuf {
 }
 
 /// Returns a workload's manifests: its service's template, filled in with its values.
-pub(super) fn manifests(workload: &DemoWorkload) -> String {
+pub(super) fn render_manifests(workload: &DemoWorkload) -> String {
     let template = workload.service.manifests;
     let filled = template.replace("${ADDRESS}", &workload.ip.to_string()).replace("${VERSION}", workload.version);
     filled.replace("${SIDECAR_PORT}", &INBOUND_PORT.to_string())
@@ -149,7 +149,7 @@ mod tests {
             assert_eq!(state.catalog.services.len(), cluster.workloads.len());
             for workload in &cluster.workloads {
                 let service = &state.catalog.services[&service_name(workload.service.name)];
-                let endpoint = service.ready().next().expect("one endpoint");
+                let endpoint = service.ready_endpoints().next().expect("one endpoint");
                 assert!(service.exported);
                 assert_eq!(service.ports[0].protocol.is_http(), workload.service.name != "greeter");
                 assert_eq!((endpoint.address, endpoint.sidecar_port), (workload.ip.into(), Some(INBOUND_PORT)));

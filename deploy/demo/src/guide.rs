@@ -9,7 +9,7 @@ use super::processes::{Fleet, ProcessName, ProcessRole, quote};
 use super::programs::Executables;
 
 /// Returns the guide that is printed once the demo is ready.
-pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, ready: Duration) -> String {
+pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, startup_time: Duration) -> String {
     let (east, west) = (layout.founder(), layout.cluster("us-west"));
     let host = |service: &str| service_name(service).host();
     let dns = east.config.listen.dns;
@@ -21,7 +21,7 @@ pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, rea
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{line}");
     };
-    line(format!("\nReady in {:.1} s: {}.", ready.as_secs_f64(), names(layout)));
+    line(format!("\nReady in {:.1} s: {}.", startup_time.as_secs_f64(), names(layout)));
     line(format!("State, logs and demo.json: {}", layout.dir.display()));
     line(format!("Dashboard: http://{}/", east.config.listen.admin));
     line(format!("Metrics: prometheus --config.file {}", quote(&layout.dir.join("prometheus.yml").to_string_lossy())));
@@ -43,7 +43,7 @@ pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, rea
     line("The paths between the clusters; eu-central has no open port, as if it were behind NAT:".to_owned());
     line(format!("  {isthmus} cluster list"));
     line("\nBreak something, then call again. Below each command is how to undo it:".to_owned());
-    breakages(layout, fleet, programs).into_iter().for_each(&mut line);
+    failure_experiments(layout, fleet, programs).into_iter().for_each(&mut line);
     line("Withdraw a service:".to_owned());
     line(format!("  rm {}", quote(&manifest_file(east, "reviews").to_string_lossy())));
     line("\nCtrl-C stops all that the demo started; what you started again yourself is yours to stop.".to_owned());
@@ -55,10 +55,11 @@ fn names(layout: &Layout) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-fn breakages(layout: &Layout, fleet: &Fleet, programs: &Executables) -> Vec<String> {
+fn failure_experiments(layout: &Layout, fleet: &Fleet, programs: &Executables) -> Vec<String> {
     let (east, west) = (layout.founder(), layout.cluster("us-west"));
     let reviews = east.workload("reviews");
-    let started = [programs.app(east, reviews), programs.sidecar(east, reviews), programs.gateway(west)];
+    let started =
+        [programs.app_command(east, reviews), programs.sidecar_command(east, reviews), programs.gateway_command(west)];
     let mut lines: Vec<String> = started
         .into_iter()
         .filter_map(|(name, program)| Some((name, program, fleet.pid(name)?)))

@@ -179,7 +179,7 @@ impl Layout {
     }
 
     /// The clusters that run `service`.
-    pub(super) fn local_instances(&self, service: &str) -> impl Iterator<Item = &DemoCluster> {
+    pub(super) fn clusters_running(&self, service: &str) -> impl Iterator<Item = &DemoCluster> {
         self.clusters.iter().filter(move |cluster| cluster.workloads.iter().any(|w| w.service.name == service))
     }
 
@@ -323,7 +323,7 @@ mod tests {
         for (service, local_instances) in
             [("details", 1), ("reviews", 3), ("ratings", 2), ("greeter", 2), ("productpage", 2)]
         {
-            assert_eq!(layout.local_instances(service).count(), local_instances, "{service}");
+            assert_eq!(layout.clusters_running(service).count(), local_instances, "{service}");
         }
     }
 }

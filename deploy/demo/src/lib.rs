@@ -106,7 +106,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let fleet = Fleet::default();
     notice(format_args!("{CLUSTERS} clusters, state in {}", layout.dir.display()));
     let ended = tokio::select! {
-        ended = Box::pin(play(&layout, &fleet, &programs, args.check)) => ended,
+        ended = Box::pin(run_demo(&layout, &fleet, &programs, args.check)) => ended,
         name = stop.recv() => stopped(name, args.check),
     };
     fleet.stop().await;
@@ -121,7 +121,7 @@ fn stopped(name: &str, check: bool) -> anyhow::Result<()> {
     if check { bail!("the check was interrupted by {name}") } else { Ok(()) }
 }
 
-async fn play(layout: &Layout, fleet: &Fleet, programs: &Executables, check: bool) -> anyhow::Result<()> {
+async fn run_demo(layout: &Layout, fleet: &Fleet, programs: &Executables, check: bool) -> anyhow::Result<()> {
     let ready = bring_up(layout, fleet, programs).await?;
     if check {
         return Box::pin(check::run(layout, fleet, ready)).await;

@@ -190,15 +190,15 @@ impl Fleet {
 
     /// Stops every process: first the workloads, then the gateways, which the workloads still need while they drain.
     pub(super) async fn stop(&self) {
-        self.stop_those(|role| role != ProcessRole::Gateway).await;
-        self.stop_those(|_| true).await;
+        self.stop_by_role(|role| role != ProcessRole::Gateway).await;
+        self.stop_by_role(|_| true).await;
     }
 
-    async fn stop_those(&self, chosen: impl Fn(ProcessRole) -> bool) {
+    async fn stop_by_role(&self, is_selected: impl Fn(ProcessRole) -> bool) {
         let deadline = Instant::now() + TERMINATE_WITHIN;
         let mut stopping: Vec<ChildProcess> = {
             let mut running = self.running.lock();
-            let names: Vec<ProcessName> = running.keys().copied().filter(|name| chosen(name.role)).collect();
+            let names: Vec<ProcessName> = running.keys().copied().filter(|name| is_selected(name.role)).collect();
             names.iter().filter_map(|name| running.remove(name)).collect()
         };
         for process in &stopping {

@@ -36,7 +36,7 @@ impl Executables {
     }
 
     /// The command for a cluster's gateway that is already a member, or is the founder.
-    pub(super) fn gateway(&self, cluster: &DemoCluster) -> (ProcessName, ProcessCommand) {
+    pub(super) fn gateway_command(&self, cluster: &DemoCluster) -> (ProcessName, ProcessCommand) {
         let args = ["gateway".into(), "--config".into(), cluster.config_file().into_os_string()];
         let program =
             ProcessCommand { binary: self.isthmus.clone(), args: args.into(), log: log(&cluster.dir, "gateway") };
@@ -44,15 +44,19 @@ impl Executables {
     }
 
     /// The command for a cluster's gateway that joins with the token in `token_file`.
-    pub(super) fn joining_gateway(&self, cluster: &DemoCluster, token_file: &Path) -> (ProcessName, ProcessCommand) {
-        let (name, mut program) = self.gateway(cluster);
+    pub(super) fn joining_gateway_command(
+        &self,
+        cluster: &DemoCluster,
+        token_file: &Path,
+    ) -> (ProcessName, ProcessCommand) {
+        let (name, mut program) = self.gateway_command(cluster);
         // The token is read from a file, so that the secret does not appear in the process list.
         program.args.extend(["--join".into(), OsString::from(format!("@{}", token_file.display()))]);
         (name, program)
     }
 
     /// The command for a workload's application.
-    pub(super) fn app(&self, cluster: &DemoCluster, workload: &DemoWorkload) -> (ProcessName, ProcessCommand) {
+    pub(super) fn app_command(&self, cluster: &DemoCluster, workload: &DemoWorkload) -> (ProcessName, ProcessCommand) {
         let app = workload.service;
         let mut args: Vec<OsString> = vec!["sample-app".into()];
         let mut flag = |name: &str, value: String| args.extend([name.into(), value.into()]);
@@ -74,7 +78,11 @@ impl Executables {
     }
 
     /// The command for a workload's sidecar.
-    pub(super) fn sidecar(&self, cluster: &DemoCluster, workload: &DemoWorkload) -> (ProcessName, ProcessCommand) {
+    pub(super) fn sidecar_command(
+        &self,
+        cluster: &DemoCluster,
+        workload: &DemoWorkload,
+    ) -> (ProcessName, ProcessCommand) {
         let config: [OsString; 2] = ["--config".into(), workload.config_file.clone().into_os_string()];
         let (binary, args) = match &self.proxy {
             Some(proxy) => (proxy.clone(), config.into()),
@@ -102,7 +110,7 @@ mod tests {
         let layout = Layout::new(Path::new("/demo"), 11);
         let mut programs = Executables { isthmus: "/bin/isthmus".into(), proxy: None };
         let east = layout.founder();
-        let (name, app) = programs.app(east, east.workload("reviews"));
+        let (name, app) = programs.app_command(east, east.workload("reviews"));
         assert_eq!(name.to_string(), "the application reviews of us-east");
         assert_eq!(
             app.to_string(),
@@ -110,14 +118,14 @@ mod tests {
              --proxy http://127.0.11.21:15001 --calls ratings=http://ratings.shop.svc.clusterset.local:9080/"
         );
         let west = layout.cluster("us-west");
-        let greeter = programs.app(west, west.workload("greeter")).1.to_string();
+        let greeter = programs.app_command(west, west.workload("greeter")).1.to_string();
         assert!(greeter.ends_with("--listen 127.0.12.24:9080 --tcp-echo 127.0.12.24:7000"), "{greeter}");
-        let join = programs.joining_gateway(west, Path::new("/demo/us-west/join.token")).1.to_string();
+        let join = programs.joining_gateway_command(west, Path::new("/demo/us-west/join.token")).1.to_string();
         assert_eq!(join, "/bin/isthmus gateway --config /demo/us-west/gateway.yaml --join @/demo/us-west/join.token");
-        let sidecar = programs.sidecar(west, west.workload("ratings")).1.to_string();
+        let sidecar = programs.sidecar_command(west, west.workload("ratings")).1.to_string();
         assert_eq!(sidecar, "/bin/isthmus proxy --config /demo/us-west/sidecars/ratings.yaml");
         programs.proxy = Some("/bin/isthmus-proxy".into());
-        let sidecar = programs.sidecar(west, west.workload("ratings")).1.to_string();
+        let sidecar = programs.sidecar_command(west, west.workload("ratings")).1.to_string();
         assert_eq!(sidecar, "/bin/isthmus-proxy --config /demo/us-west/sidecars/ratings.yaml");
     }
 }

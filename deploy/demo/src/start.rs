@@ -33,18 +33,18 @@ const TOKEN_LIFE_MIN: Duration = Duration::from_secs(24 * 3600);
 pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
     for cluster in &layout.clusters {
         for workload in &cluster.workloads {
-            let (name, program) = programs.app(cluster, workload);
+            let (name, program) = programs.app_command(cluster, workload);
             fleet.start(name, &program)?;
         }
     }
-    let (members, newcomers) = split(layout)?;
+    let (members, newcomers) = partition_by_membership(layout)?;
     for cluster in &members {
-        let (name, program) = programs.gateway(cluster);
+        let (name, program) = programs.gateway_command(cluster);
         fleet.start(name, &program)?;
     }
     let settled = try_join_all(members.into_iter().map(|cluster| start_sidecars(cluster, fleet, programs)));
     let joined = try_join_all(newcomers.into_iter().map(async |cluster| {
-        join(layout, cluster, fleet, programs).await?;
+        join_federation(layout, cluster, fleet, programs).await?;
         start_sidecars(cluster, fleet, programs).await
     }));
     try_join(settled, joined).await?;
@@ -52,7 +52,7 @@ pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Executables
 }
 
 /// Splits the clusters into those that can start directly (members and the founder) and those that have to join.
-fn split(layout: &Layout) -> anyhow::Result<(Vec<&DemoCluster>, Vec<&DemoCluster>)> {
+fn partition_by_membership(layout: &Layout) -> anyhow::Result<(Vec<&DemoCluster>, Vec<&DemoCluster>)> {
     let (members, newcomers): (Vec<_>, Vec<_>) =
         layout.clusters.iter().partition(|cluster| cluster.is_member() || cluster.config.found);
     let founder = layout.founder();
@@ -66,19 +66,24 @@ fn split(layout: &Layout) -> anyhow::Result<(Vec<&DemoCluster>, Vec<&DemoCluster
     Ok((members, newcomers))
 }
 
-async fn join(layout: &Layout, cluster: &DemoCluster, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
+async fn join_federation(
+    layout: &Layout,
+    cluster: &DemoCluster,
+    fleet: &Fleet,
+    programs: &Executables,
+) -> anyhow::Result<()> {
     let founder = layout.founder();
-    gateway_ready(founder).await?;
-    let token = Admin::of(founder).mint_join(cluster).await;
+    wait_for_gateway(founder).await?;
+    let token = Admin::from_cluster(founder).mint_join_token(cluster).await;
     let token = token.with_context(|| format!("no join token for {}", cluster.name))?;
     let token_file = cluster.dir.join("join.token");
     files::write_secret(&token_file, &token)?;
-    let (name, program) = programs.joining_gateway(cluster, &token_file);
+    let (name, program) = programs.joining_gateway_command(cluster, &token_file);
     fleet.start(name, &program)
 }
 
 /// Waits until a gateway says that it is ready.
-pub(super) async fn gateway_ready(cluster: &DemoCluster) -> anyhow::Result<()> {
+pub(super) async fn wait_for_gateway(cluster: &DemoCluster) -> anyhow::Result<()> {
     let address = cluster.config.listen.readiness;
     let look = async || http::get(address, &address.to_string(), "/readyz").await?.success();
     until(READY_WITHIN, &format!("the gateway of {}", cluster.name), look).await
@@ -86,25 +91,25 @@ pub(super) async fn gateway_ready(cluster: &DemoCluster) -> anyhow::Result<()> {
 
 /// Gives each workload of a cluster its token and starts its sidecar.
 async fn start_sidecars(cluster: &DemoCluster, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
-    gateway_ready(cluster).await?;
-    let admin = Admin::of(cluster);
+    wait_for_gateway(cluster).await?;
+    let admin = Admin::from_cluster(cluster);
     let known = admin.tokens().await?;
     try_join_all(cluster.workloads.iter().map(async |workload| {
         if !has_token(workload, &known) {
-            let token = admin.mint_workload(workload).await;
+            let token = admin.mint_workload_token(workload).await;
             let token = token.with_context(|| format!("no token for {} in {}", workload.service.name, cluster.name))?;
             files::write_secret(&workload.token_file, &token)?;
         }
-        let (name, program) = programs.sidecar(cluster, workload);
+        let (name, program) = programs.sidecar_command(cluster, workload);
         fleet.start(name, &program)?;
-        sidecar_ready(workload).await
+        wait_for_sidecar(workload).await
     }))
     .await?;
     Ok(())
 }
 
 /// Waits until a sidecar has its identity and its first view.
-pub(super) async fn sidecar_ready(workload: &DemoWorkload) -> anyhow::Result<()> {
+pub(super) async fn wait_for_sidecar(workload: &DemoWorkload) -> anyhow::Result<()> {
     let address = workload.status();
     let look = async || http::get(address, &address.to_string(), "/readyz").await?.success();
     let what = format!("the sidecar of {} in {}", workload.service.name, workload.cluster);
@@ -129,7 +134,7 @@ fn has_token(workload: &DemoWorkload, known: &Tokens) -> bool {
 pub(super) async fn is_complete(layout: &Layout) -> anyhow::Result<()> {
     let names: Vec<&ClusterName> = layout.clusters.iter().map(|cluster| &cluster.config.cluster).collect();
     try_join_all(layout.clusters.iter().map(async |cluster| {
-        let admin = Admin::of(cluster);
+        let admin = Admin::from_cluster(cluster);
         let (status, clusters, services) = (admin.status().await?, admin.clusters().await?, admin.services().await?);
         let voters = status.registry.voters.len();
         ensure!(voters >= names.len(), "{} sees {voters} voters", cluster.name);
@@ -161,7 +166,7 @@ fn knows_all(names: &[&ClusterName], viewer: &ClusterName, listed: &Clusters) ->
 /// Returns a cluster that runs `service` but is not in `offering`.
 fn missing<'a>(layout: &'a Layout, offering: &[ClusterName], service: &str) -> Option<&'a str> {
     layout
-        .local_instances(service)
+        .clusters_running(service)
         .map(|home| &home.config.cluster)
         .find(|home| !offering.contains(home))
         .map(|home| home.as_str())

@@ -45,7 +45,7 @@ const SERIAL_LEN: usize = 16;
 
 /// Parameters that all certificates share: a fresh serial, the issuer's key identifier, and validity
 /// from [`CLOCK_SKEW`] before `now` to `lifetime` after it, within the issuer's own.
-fn dated(
+fn params_with_validity(
     now: SystemTime,
     lifetime: Duration,
     issuer: Option<ValidityPeriod>,

@@ -79,7 +79,7 @@ impl GatewayKeys {
     ///
     /// # Errors
     /// When a certificate does not match its key, or is of the wrong kind.
-    pub fn certified(self, certificates: &NodeCertificates) -> Result<GatewayCredentials, IdentityError> {
+    pub fn into_credentials(self, certificates: &NodeCertificates) -> Result<GatewayCredentials, IdentityError> {
         GatewayCredentials::new(self, certificates.gateway.0.clone(), certificates.intermediate.0.clone())
     }
 }

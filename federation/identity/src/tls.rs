@@ -122,7 +122,7 @@ impl LiveIdentity {
     /// kept.
     pub fn set_credentials(&self, chain: Vec<Vec<u8>>, key: PrivateKey) -> Result<(), IdentityError> {
         let credentials = Credentials::read(chain, &key)?;
-        self.replace(|state| {
+        self.update_state(|state| {
             state.credentials = Some(credentials);
             state.renewals += 1;
         });
@@ -141,7 +141,7 @@ impl LiveIdentity {
         let former = Credentials::read(leaf.into_iter().collect(), &PrivateKey::load(path)?)?;
         let mut shown = CertifiedKey::clone(&former.certified);
         shown.cert.extend(certificates);
-        self.replace(|state| state.former = Some(Arc::new(shown)));
+        self.update_state(|state| state.former = Some(Arc::new(shown)));
         Ok(former.window.not_after)
     }
 
@@ -155,7 +155,7 @@ impl LiveIdentity {
     /// Replaces the roots and the denied keys that peers are verified against. Each [`TlsPeer`] is then verified again.
     pub fn set_trust(&self, bundle: TrustBundle) {
         let bundle = Arc::new(bundle);
-        self.replace(|state| state.trust = Some(bundle.clone()));
+        self.update_state(|state| state.trust = Some(bundle.clone()));
         self.trust.send_replace(Some(bundle));
     }
 
@@ -231,7 +231,7 @@ impl LiveIdentity {
         self.cell.read().clone()
     }
 
-    fn replace(&self, change: impl FnOnce(&mut IdentityState)) {
+    fn update_state(&self, change: impl FnOnce(&mut IdentityState)) {
         let mut cell = self.cell.write();
         let mut state = IdentityState::clone(&cell);
         change(&mut state);

@@ -149,7 +149,7 @@ impl TrustBundle {
         check_leaf(&leaf, usage)?;
         let id = certificate::spiffe_id(&leaf)?;
         let window = ValidityPeriod::of(&leaf);
-        let at = judged_at(window, now)?;
+        let at = verification_time(window, now)?;
         let key = certificate::key_digest(&leaf);
         let issuer = self.issuer(leaf_der, issuers, usage, at)?;
         let claimed = &id.trust_domain;
@@ -289,7 +289,7 @@ pub(crate) fn check_leaf(leaf: &X509Certificate<'_>, usage: PeerUsage) -> Result
 }
 
 /// The moment within the leaf's validity that is nearest to `now`, if that is within [`CLOCK_SKEW`].
-fn judged_at(window: ValidityPeriod, now: SystemTime) -> Result<SystemTime, VerifyError> {
+fn verification_time(window: ValidityPeriod, now: SystemTime) -> Result<SystemTime, VerifyError> {
     if let Ok(in_future) = window.not_before.duration_since(now)
         && in_future > CLOCK_SKEW
     {

@@ -129,7 +129,7 @@ impl LocalCatalog {
     #[must_use]
     pub fn export_of(&self, name: &ServiceName) -> Option<Export> {
         let local = self.services.get(name).filter(|local| local.exported)?;
-        let mut export = Export { ports: self.ports_of(name, local), ..local.export() };
+        let mut export = Export { ports: self.ports_of(name, local), ..local.to_export() };
         if let Some(settings) = export.settings.as_mut().filter(|settings| settings.headless) {
             // Skip pods without a host name: they get a new name with each restart, which would exhaust the addresses.
             let is_lasting = |address: &IpAddr| self.imports.is_none() || local.hostnames.contains_key(address);

@@ -170,7 +170,7 @@ impl Registry {
 
     /// Whether this registry state is older than the admission of `node`.
     #[must_use]
-    pub fn predates(&self, node: NodeId) -> bool {
+    pub fn predates_node(&self, node: NodeId) -> bool {
         self.next_node < node && !self.nodes.contains_key(&node)
     }
 
@@ -286,7 +286,7 @@ impl Registry {
         let signature = self.check_signature(entry)?;
         let outcome = self.apply_command(entry, at)?;
         self.now = at;
-        signature.into_iter().for_each(|(node, accepted)| self.note_signature(node, accepted));
+        signature.into_iter().for_each(|(node, accepted)| self.record_replay_window(node, accepted));
         // A repeated redemption also returns `Admitted`, but changes nothing.
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;
@@ -350,22 +350,22 @@ impl Registry {
             Command::SetKeepers { clusters } => self.set_keepers(origin, clusters, at),
             Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
             Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
-            Command::Declare { declaration, gateway } => self.declare((origin, gateway), declaration, at),
+            Command::Declare { declaration, gateway } => self.apply_declaration((origin, gateway), declaration, at),
             Command::SetTerms { cluster, change } => self.set_terms(origin, cluster, change, at),
             Command::RemoveGateways { nodes, grace_secs } => {
                 self.remove_single_gateways(origin, nodes, Duration::from_secs(*grace_secs), at)
             }
-            Command::DenyRetired => Ok(self.deny_retired(None, at)),
+            Command::DenyRetired => Ok(self.deny_retired_keys(None, at)),
             Command::Readmit { request } => self.readmit(origin, request, at),
             Command::SkipGuests { root, nodes, succession } => {
-                self.skip_guests(origin, root, nodes, succession.as_ref(), at)
+                self.skip_guests_in_rotation(origin, root, nodes, succession.as_ref(), at)
             }
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
             | Command::Acknowledge { .. }
             | Command::AdvanceRotation { .. }
-            | Command::AbortRotation => self.change_trust(origin, &entry.command, at),
+            | Command::AbortRotation => self.apply_root_command(origin, &entry.command, at),
         }
     }
 
@@ -385,12 +385,12 @@ impl Registry {
     }
 
     /// Returns the gateway `id` if it belongs to `origin`.
-    fn own_node(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut NodeRecord, Refusal> {
+    fn owned_node_mut(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut NodeRecord, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         if node.cluster == *origin { Ok(node) } else { Err(Refusal::NotOwner { origin: origin.clone() }) }
     }
 
-    fn record(&mut self, at: UnixMillis, origin: &ClusterName, event: AuditEvent) {
+    fn record_audit_event(&mut self, at: UnixMillis, origin: &ClusterName, event: AuditEvent) {
         audit::make_room(&mut self.audit);
         self.audit.push_back(AuditRecord { at, origin: origin.clone(), event });
     }
@@ -433,7 +433,7 @@ impl Registry {
             declaration: None,
             terms: None,
         }));
-        self.record(at, &founder.cluster, AuditEvent::Founded);
+        self.record_audit_event(at, &founder.cluster, AuditEvent::Founded);
         Ok(Outcome::Admitted { node: id })
     }
 }
@@ -446,8 +446,8 @@ fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keep: impl Fn(&V) ->
     }
 }
 
-fn limit_reached(what: &str, limit: usize) -> Refusal {
-    Refusal::LimitReached { what: what.to_owned(), limit }
+fn limit_reached(resource: &str, limit: usize) -> Refusal {
+    Refusal::LimitReached { what: resource.to_owned(), limit }
 }
 
 #[cfg(test)]

@@ -232,13 +232,13 @@ impl LocalService {
     }
 
     /// The ready endpoints.
-    pub fn ready(&self) -> impl Iterator<Item = &Endpoint> {
+    pub fn ready_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().filter(|endpoint| endpoint.ready)
     }
 
     /// The export that describes this service to the federation.
     #[must_use]
-    pub fn export(&self) -> Export {
+    pub fn to_export(&self) -> Export {
         let identities: BTreeSet<_> =
             self.endpoints.iter().filter(|e| e.sidecar_port.is_some()).map(|e| &e.workload).collect();
         Export {
@@ -263,7 +263,7 @@ impl LocalService {
 
     /// The named instances of those `endpoints` that are ready and do not fail all probes.
     #[must_use]
-    pub fn instances(&self, endpoints: &[Endpoint]) -> NamedInstances {
+    pub fn named_instances(&self, endpoints: &[Endpoint]) -> NamedInstances {
         let mut instances: Vec<NamedInstance> = Vec::new();
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.fails_all_probes()) {
             let (address, ports) = (endpoint.address, &endpoint.ports);
@@ -309,7 +309,7 @@ pub struct Export {
 impl Export {
     /// The approximate size of the export in the registry's file, in bytes.
     #[must_use]
-    pub fn size(&self) -> usize {
+    pub fn estimated_size(&self) -> usize {
         let port = |port: &ServicePort| 60 + port.name.as_ref().map_or(0, |name| name.as_str().len());
         let identity =
             |workload: &WorkloadName| 4 + workload.namespace.as_str().len() + workload.service_account.as_str().len();
@@ -331,7 +331,7 @@ impl Export {
     }
 
     /// The host names of the instances that get a virtual address.
-    pub fn instances(&self) -> impl Iterator<Item = &Label> {
+    pub fn instance_hostnames(&self) -> impl Iterator<Item = &Label> {
         self.settings.iter().flat_map(|settings| &settings.instances)
     }
 
@@ -342,12 +342,12 @@ impl Export {
         cluster: &'a ClusterName,
     ) -> impl Iterator<Item = ServiceName> + 'a {
         let own = self.has_cluster_name().then(|| service.alias(Some(cluster)));
-        own.into_iter().chain(self.instances().map(|hostname| service.instance_alias(cluster, hostname)))
+        own.into_iter().chain(self.instance_hostnames().map(|hostname| service.instance_alias(cluster, hostname)))
     }
 
     /// Returns the traffic share or priority that the export requests.
     #[must_use]
-    pub fn claim(&self) -> Option<TrafficClaim> {
+    pub fn traffic_claim(&self) -> Option<TrafficClaim> {
         self.settings.as_ref()?.claim
     }
 

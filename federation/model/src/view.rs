@@ -368,7 +368,8 @@ impl View {
             self.offered.remove(&service.name);
         }
         let variants = if service.exported_here { service.own_variants() } else { Variants::default() };
-        let sidecars = if service.exported_here { service.own_sidecars(&variants) } else { SidecarGroups::default() };
+        let sidecars =
+            if service.exported_here { service.local_sidecar_groups(&variants) } else { SidecarGroups::default() };
         if variants.is_empty() {
             self.offered_variants.remove(&service.name);
         } else {

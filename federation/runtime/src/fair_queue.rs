@@ -43,7 +43,7 @@ impl FairQueue {
     /// Queues for a slot.
     #[must_use]
     pub fn join(&self, namespace: &Label) -> Ticket {
-        let number = self.change(|waiting| {
+        let number = self.update_tickets(|waiting| {
             waiting.last += 1;
             waiting.tickets.entry(namespace.clone()).or_default().insert(waiting.last);
             waiting.last
@@ -51,7 +51,7 @@ impl FairQueue {
         Ticket { queue: self.clone(), namespace: namespace.clone(), number }
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut QueueTickets) -> T) -> T {
+    fn update_tickets<T>(&self, change: impl FnOnce(&mut QueueTickets) -> T) -> T {
         let QueueState { places, waiting, granted } = &*self.0;
         let mut waiting = waiting.lock();
         let changed = change(&mut waiting);
@@ -95,7 +95,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.queue.change(|waiting| {
+        self.queue.update_tickets(|waiting| {
             let tickets = waiting.tickets.entry(self.namespace.clone()).or_default();
             tickets.remove(&self.number);
             if tickets.is_empty() {

@@ -71,7 +71,7 @@ pub fn read<T>(
 ) -> Result<T, Vec<ConfigProblem>> {
     // Invalid white space can cause all other problems, so it is reported instead of them.
     read_tree(dialect, text, prepare, read)
-        .map_err(|problems| white_space(text).map_or(problems, |problem| vec![problem]))
+        .map_err(|problems| find_whitespace_problem(text).map_or(problems, |problem| vec![problem]))
 }
 
 fn read_tree<T>(
@@ -90,7 +90,7 @@ fn read_tree<T>(
 }
 
 /// Adds the fields that the file does not set, located at its first line.
-pub fn add_missing(root: &mut ConfigValue, fields: impl IntoIterator<Item = (&'static str, String)>) {
+pub fn add_missing_fields(root: &mut ConfigValue, fields: impl IntoIterator<Item = (&'static str, String)>) {
     let ConfigValue::Map(known) = root else { return };
     for (name, value) in fields {
         if known.iter().all(|(key, _)| key.value != name) {
@@ -102,7 +102,7 @@ pub fn add_missing(root: &mut ConfigValue, fields: impl IntoIterator<Item = (&'s
 
 /// Finds the first line with white space that YAML does not accept: an indenting tab, or a no-break space where a name
 /// or value begins. Tabs are allowed within brackets, so call this only for a text with problems. JSON is skipped.
-fn white_space(text: &str) -> Option<ConfigProblem> {
+fn find_whitespace_problem(text: &str) -> Option<ConfigProblem> {
     if text.trim_start().starts_with(['{', '[']) {
         return None;
     }
@@ -222,7 +222,7 @@ impl ConfigSection<'_> {
         self.dialect == Dialect::Sidecar && matches!(value, ConfigValue::Null)
     }
 
-    fn take(&mut self, name: &'static str) -> Option<Located<ConfigValue>> {
+    fn take_field(&mut self, name: &'static str) -> Option<Located<ConfigValue>> {
         self.add_known_field(name);
         let index = self.fields.iter().position(|(key, _)| key.value == name)?;
         let (key, node) = self.fields.remove(index);
@@ -238,7 +238,7 @@ impl ConfigSection<'_> {
 
     /// Reads the subsection `name` with `read`. A missing subsection is read as an empty one.
     pub fn section<R>(&mut self, name: &'static str, read: impl FnOnce(&mut ConfigSection<'_>) -> R) -> R {
-        let node = self.take(name).unwrap_or(Located { line: self.line, value: ConfigValue::Null });
+        let node = self.take_field(name).unwrap_or(Located { line: self.line, value: ConfigValue::Null });
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
@@ -248,7 +248,7 @@ impl ConfigSection<'_> {
         name: &'static str,
         read: impl FnOnce(&mut ConfigSection<'_>) -> Option<R>,
     ) -> Option<R> {
-        let node = self.take(name)?;
+        let node = self.take_field(name)?;
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
@@ -269,7 +269,7 @@ impl ConfigSection<'_> {
         max: usize,
         read: impl Fn(&mut ConfigSection<'_>) -> R,
     ) -> Vec<R> {
-        let Some(node) = self.take(name) else { return Vec::new() };
+        let Some(node) = self.take_field(name) else { return Vec::new() };
         let ConfigValue::List(items) = node.value else {
             self.report(node.line, format!("`{}{name}` takes a list", self.prefix));
             return Vec::new();
@@ -292,7 +292,7 @@ impl ConfigSection<'_> {
         name: &'static str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Option<Located<T>> {
-        let node = self.take(name)?;
+        let node = self.take_field(name)?;
         self.parsed(name, node, &parse)
     }
 
@@ -317,7 +317,7 @@ impl ConfigSection<'_> {
 
     /// Reads an optional list of string pairs.
     pub fn pairs(&mut self, name: &'static str) -> Vec<(String, String)> {
-        let Some(node) = self.take(name) else { return Vec::new() };
+        let Some(node) = self.take_field(name) else { return Vec::new() };
         let pair = |item: Located<ConfigValue>| match item.value {
             ConfigValue::List(pair) => {
                 match <[_; 2]>::try_from(pair).ok()?.map(|text: Located<ConfigValue>| text.value) {
@@ -352,7 +352,7 @@ impl ConfigSection<'_> {
         max: usize,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Option<Vec<Located<T>>> {
-        let node = self.take(name)?;
+        let node = self.take_field(name)?;
         let ConfigValue::List(items) = node.value else {
             self.report(node.line, format!("`{}{name}` takes a list, for example [a, b]", self.prefix));
             return None;

@@ -35,11 +35,11 @@ pub struct SidecarListeners {
 
 impl SidecarListeners {
     /// Reads the listener settings from the top level of a sidecar's configuration. `own` is its `workload_address`.
-    pub fn read(top: &mut ConfigSection<'_>, own: Option<IpAddr>) -> Option<Self> {
+    pub fn read(top: &mut ConfigSection<'_>, workload_ip: Option<IpAddr>) -> Option<Self> {
         let metrics_optional = !top.has("metrics");
         let mut listen = |field, port| {
             let given = top.value(field, str::parse::<SocketAddr>);
-            given.or(own.map(|own| SocketAddr::new(own, port)))
+            given.or(workload_ip.map(|own| SocketAddr::new(own, port)))
         };
         let outbound = listen("outbound", OUTBOUND_PORT);
         let inbound = listen("inbound", INBOUND_PORT);

@@ -65,7 +65,7 @@ type Plain = fn(&str) -> String;
 /// Reads a text as a tree.
 pub(super) fn parse(text: &str, plain: Plain) -> Result<Located<ConfigValue>, ConfigProblem> {
     let events = Parser::new_from_str_with_options(text, options! { emit_comments: false });
-    Composer { events, plain, anchors: HashMap::new(), repeated: 0 }.document()
+    Composer { events, plain, anchors: HashMap::new(), repeated: 0 }.parse_document()
 }
 
 /// Returns the canonical form of a YAML scalar: `yes` is `true`, and both `0x10` and `1_6` are `16`.
@@ -99,96 +99,101 @@ fn line(marker: &Marker) -> u64 {
     u64::try_from(marker.line()).unwrap_or(u64::MAX).max(1)
 }
 
-fn problem<T>(line: u64, message: impl Into<String>) -> Result<T, ConfigProblem> {
+fn fail_at_line<T>(line: u64, message: impl Into<String>) -> Result<T, ConfigProblem> {
     Err(ConfigProblem { line, message: message.into() })
 }
 
 impl<'t> Composer<'t> {
-    fn next(&mut self) -> Result<(Event<'t>, u64), ConfigProblem> {
+    fn next_event(&mut self) -> Result<(Event<'t>, u64), ConfigProblem> {
         match self.events.next() {
             Some(Ok((event, span))) => Ok((event, line(&span.start))),
-            Some(Err(error)) => problem(line(error.marker()), format!("not valid YAML: {}", error.info())),
+            Some(Err(error)) => fail_at_line(line(error.marker()), format!("not valid YAML: {}", error.info())),
             None => Ok((Event::StreamEnd, 1)),
         }
     }
 
-    fn document(mut self) -> Result<Located<ConfigValue>, ConfigProblem> {
+    fn parse_document(mut self) -> Result<Located<ConfigValue>, ConfigProblem> {
         let mut root = None;
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 (Event::StreamEnd, _) => return Ok(root.unwrap_or(Located { line: 1, value: ConfigValue::Null })),
                 (Event::DocumentStart(..), line) if root.is_some() => {
-                    return problem(line, "`---` begins another document: keep one");
+                    return fail_at_line(line, "`---` begins another document: keep one");
                 }
                 (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
-                (event, line) => root = Some(self.value(event, line, self.plain)?),
+                (event, line) => root = Some(self.parse_value(event, line, self.plain)?),
             }
         }
     }
 
     /// Reads the value that begins with `event`.
-    fn value(&mut self, event: Event<'t>, line: u64, plain: Plain) -> Result<Located<ConfigValue>, ConfigProblem> {
+    fn parse_value(
+        &mut self,
+        event: Event<'t>,
+        line: u64,
+        plain: Plain,
+    ) -> Result<Located<ConfigValue>, ConfigProblem> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = tag.is_some_and(|tag| tag.core_suffix() == Some("str"));
                 let is_plain = style == ScalarStyle::Plain && !is_text;
-                (if is_plain { scalar(&text, plain) } else { ConfigValue::Scalar(text.into_owned()) }, anchor)
+                (if is_plain { parse_scalar(&text, plain) } else { ConfigValue::Scalar(text.into_owned()) }, anchor)
             }
-            Event::SequenceStart(_, anchor, _) => (self.list()?, anchor),
-            Event::MappingStart(_, anchor, _) => (self.map()?, anchor),
+            Event::SequenceStart(_, anchor, _) => (self.parse_list()?, anchor),
+            Event::MappingStart(_, anchor, _) => (self.parse_map()?, anchor),
             Event::Alias(anchor) => {
                 let Some(count) = self.anchors.get(&anchor).map(ConfigValue::count) else {
-                    return problem(line, "an alias is within what it repeats");
+                    return fail_at_line(line, "an alias is within what it repeats");
                 };
-                self.repeat(count, line)?;
+                self.count_repeated_values(count, line)?;
                 (self.anchors[&anchor].clone(), 0)
             }
-            _ => return problem(line, "not valid YAML: expected a value"),
+            _ => return fail_at_line(line, "not valid YAML: expected a value"),
         };
         if anchor > 0 {
-            self.repeat(value.count(), line)?;
+            self.count_repeated_values(value.count(), line)?;
             self.anchors.insert(anchor, value.clone());
         }
         Ok(Located { line, value })
     }
 
-    fn repeat(&mut self, count: usize, line: u64) -> Result<(), ConfigProblem> {
+    fn count_repeated_values(&mut self, count: usize, line: u64) -> Result<(), ConfigProblem> {
         self.repeated += count;
         if self.repeated > REPEATED_MAX {
-            return problem(line, "aliases repeat too much: write out what they stand for");
+            return fail_at_line(line, "aliases repeat too much: write out what they stand for");
         }
         Ok(())
     }
 
-    fn list(&mut self) -> Result<ConfigValue, ConfigProblem> {
+    fn parse_list(&mut self) -> Result<ConfigValue, ConfigProblem> {
         let mut items = Vec::new();
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(ConfigValue::List(items)),
-                (event, line) => items.push(self.value(event, line, self.plain)?),
+                (event, line) => items.push(self.parse_value(event, line, self.plain)?),
             }
         }
     }
 
-    fn map(&mut self) -> Result<ConfigValue, ConfigProblem> {
+    fn parse_map(&mut self) -> Result<ConfigValue, ConfigProblem> {
         let (mut fields, mut names, mut merged) = (Vec::new(), HashSet::new(), Vec::new());
         loop {
-            let (event, line) = self.next()?;
+            let (event, line) = self.next_event()?;
             if matches!(event, Event::MappingEnd) {
                 break;
             }
             let is_merge = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, ..) if text == MERGE);
-            let ConfigValue::Scalar(name) = self.value(event, line, str::to_owned)?.value else {
-                return problem(line, "the name of a field has to be text");
+            let ConfigValue::Scalar(name) = self.parse_value(event, line, str::to_owned)?.value else {
+                return fail_at_line(line, "the name of a field has to be text");
             };
-            let (event, begin) = self.next()?;
-            let value = self.value(event, begin, self.plain)?;
+            let (event, begin) = self.next_event()?;
+            let value = self.parse_value(event, begin, self.plain)?;
             if is_merge {
                 merged.push(value);
             } else if names.insert(name.clone()) {
                 fields.push((Located { line, value: name }, value));
             } else {
-                return problem(line, format!("`{name}` is there twice: keep one"));
+                return fail_at_line(line, format!("`{name}` is there twice: keep one"));
             }
         }
         let merged = merged.into_iter().flat_map(|merged| match merged.value {
@@ -196,7 +201,7 @@ impl<'t> Composer<'t> {
             value => vec![Located { line: merged.line, value }],
         });
         for Located { line, value } in merged {
-            let ConfigValue::Map(more) = value else { return problem(line, format!("`{MERGE}` takes fields")) };
+            let ConfigValue::Map(more) = value else { return fail_at_line(line, format!("`{MERGE}` takes fields")) };
             fields.extend(more.into_iter().filter(|(name, _)| names.insert(name.value.clone())));
         }
         Ok(ConfigValue::Map(fields))
@@ -204,7 +209,7 @@ impl<'t> Composer<'t> {
 }
 
 /// Interprets an unquoted scalar: as null, or with `plain`.
-fn scalar(text: &str, plain: Plain) -> ConfigValue {
+fn parse_scalar(text: &str, plain: Plain) -> ConfigValue {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => ConfigValue::Null,
         text => ConfigValue::Scalar(plain(text)),

@@ -34,7 +34,7 @@ use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
 use crate::raft::status::RegistryStatus;
 use crate::rpc::caller;
-use crate::rpc::greet::{GreetingResult, greet};
+use crate::rpc::greet::{GreetingResult, send_greeting};
 
 /// Concurrent joins. Each costs at most one write; further ones are asked to retry.
 const JOINS_AT_ONCE: usize = 8;
@@ -78,7 +78,7 @@ impl JoinService {
     async fn admit_gateway(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::from_wire(request.spoken.clone());
-        let Newcomer { id, secret_hash, mut introduction } = Newcomer::read(request)?;
+        let Newcomer { id, secret_hash, mut introduction } = Newcomer::from_request(request)?;
         let (cluster, gateway) = (introduction.cluster.clone(), introduction.gateway.clone());
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
         // part.
@@ -171,7 +171,7 @@ impl JoinService {
         let runs = async |id: NodeId, node: &NodeRecord| {
             id == self.own_id()
                 || !matches!(
-                    greet(&self.proposer.dialer, &node.into(), Greeting::default()).await,
+                    send_greeting(&self.proposer.dialer, &node.into(), Greeting::default()).await,
                     GreetingResult::NoResponse
                 )
         };
@@ -206,19 +206,19 @@ impl JoinService {
     /// Replies with the gateway's certificates if they are issued in time, and with `Waiting` otherwise.
     async fn reply_with_certificates(&self, id: NodeId, requests: &Requests) -> JoinReply {
         let mut registry = self.registry.clone();
-        let answered =
-            registry.wait_for(|registry| issued_for(registry, id, requests).is_some() || is_offline(registry));
+        let answered = registry
+            .wait_for(|registry| find_issued_certificates(registry, id, requests).is_some() || is_offline(registry));
         let _ = tokio::time::timeout(SIGNING_TIMEOUT, answered).await;
         let registry = self.registry.borrow().clone();
-        let result = match issued_for(&registry, id, requests) {
+        let result = match find_issued_certificates(&registry, id, requests) {
             Some(issued) => ReplyResult::Admission(Admission {
                 node: id,
                 intermediate: issued.certificates.intermediate.0.clone(),
                 certificate: issued.certificates.gateway.0.clone(),
                 roots: registry.root_certificates(),
                 federation: self.federation.to_string(),
-                origin: serde_json::to_vec(&BootstrapTrust::of(&registry)).unwrap_or_default(),
-                seeds: serde_json::to_vec(&registry.seeds(self.own_id())).unwrap_or_default(),
+                origin: serde_json::to_vec(&BootstrapTrust::from_registry(&registry)).unwrap_or_default(),
+                seeds: serde_json::to_vec(&registry.seed_contacts(self.own_id())).unwrap_or_default(),
                 indirect_paths: serde_json::to_vec(&self.indirect_paths_of(&registry, id)).unwrap_or_default(),
             }),
             None => ReplyResult::Waiting(Waiting { node: id, offline: is_offline(&registry) }),
@@ -238,7 +238,7 @@ fn is_offline(registry: &Registry) -> bool {
     registry.trust().is_some_and(|trust| trust.issuer().custody == Custody::Offline)
 }
 
-fn issued_for<'a>(registry: &'a Registry, id: NodeId, requests: &Requests) -> Option<&'a Issued> {
+fn find_issued_certificates<'a>(registry: &'a Registry, id: NodeId, requests: &Requests) -> Option<&'a Issued> {
     registry.nodes().get(&id)?.issued_for(requests)
 }
 
@@ -255,7 +255,7 @@ struct Newcomer {
 }
 
 impl Newcomer {
-    fn read(request: JoinRequest) -> Result<Self, Status> {
+    fn from_request(request: JoinRequest) -> Result<Self, Status> {
         fn required_field<T, E: std::fmt::Display>(name: &str, value: Result<T, E>) -> Result<T, Status> {
             value.map_err(|error| Status::invalid_argument(format!("{name}: {error}")))
         }
@@ -291,7 +291,7 @@ impl Newcomer {
 #[tonic::async_trait]
 impl join_server::Join for JoinService {
     async fn redeem(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let (from, proof) = (caller::source_address(&request), caller::connection_proof(&request));
+        let (from, proof) = (caller::source_address(&request), caller::caller_state(&request));
         if !self.attempts.lock().may_try(from, Instant::now()) {
             return Err(Status::resource_exhausted("too many failed joins from this address: wait a minute"));
         }

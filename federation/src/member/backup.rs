@@ -241,7 +241,7 @@ pub(crate) mod tests {
     /// A founder and the registry that it founds.
     pub(crate) fn founded(dir: &TempDir) -> (EnrolledGateway, Registry) {
         let data = DataDir::open(dir.path()).expect("opens");
-        let member = found::found(&name(), &data).expect("founds");
+        let member = found::found_federation(&name(), &data).expect("founds");
         let mut registry = Registry::default();
         let command = member.founding.clone().expect("the founding");
         let entry = RegistryEntry::new(name().cluster, UnixMillis(1), command);

@@ -108,7 +108,7 @@ impl RootKeyKeeper {
     }
 
     /// Performs a task, based on the state in `registry`.
-    async fn carry_out(&self, registry: &Registry, task: &KeeperTask) -> Result<(), TaskError> {
+    async fn run_task(&self, registry: &Registry, task: &KeeperTask) -> Result<(), TaskError> {
         let command = match task {
             KeeperTask::Reseal { root, keepers } => self.reseal_command(registry, root, keepers)?,
             KeeperTask::Sign { node, authority_key } => self.sign(registry, *node, authority_key)?,
@@ -163,7 +163,7 @@ impl RootKeyKeeper {
             };
             seen = keeper_tasks(&current, self.node, &voters).into_iter().map(known).collect();
             for seen in seen.iter_mut().filter(|seen| seen.is_due(leads)) {
-                let Err(error) = self.carry_out(&current, &seen.task).await else {
+                let Err(error) = self.run_task(&current, &seen.task).await else {
                     // The registry has changed, so the remaining tasks must be recomputed.
                     break;
                 };

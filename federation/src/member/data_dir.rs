@@ -285,7 +285,7 @@ impl DataDir {
         let mut draft = path.as_os_str().to_owned();
         draft.push(".new");
         let draft = Path::new(&draft);
-        let mut file = create_private(draft).map_err(io)?;
+        let mut file = create_private_file(draft).map_err(io)?;
         file.write_all(bytes).and_then(|()| file.sync_all()).map_err(io)?;
         std::fs::rename(draft, path).map_err(io)?;
         std::fs::File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io)
@@ -426,7 +426,7 @@ impl NodeFile {
     }
 }
 
-fn create_private(path: &Path) -> std::io::Result<std::fs::File> {
+fn create_private_file(path: &Path) -> std::io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
     std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

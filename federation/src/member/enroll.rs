@@ -76,7 +76,7 @@ impl NewGateway {
         roots: Vec<Vec<u8>>,
         (indirect_paths, origin): (Option<IndirectPaths>, BootstrapTrust),
     ) -> Result<EnrolledGateway, EnrollError> {
-        let credentials = self.keys.certified(certificates)?;
+        let credentials = self.keys.into_credentials(certificates)?;
         credentials.install(&data.next_identity(), &data.identity_path())?;
         let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
         let mut file = NodeFile::new(federation, cluster, gateway, node, &roots);
@@ -204,7 +204,7 @@ impl EnrollError {
 ///
 /// # Errors
 /// [`EnrollError`] when the directory is damaged or another gateway's.
-pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<EnrolledGateway>, EnrollError> {
+pub fn load_enrollment(name: &GatewayName, data: &DataDir) -> Result<Option<EnrolledGateway>, EnrollError> {
     let Some(file) = data.read_node()? else { return Ok(None) };
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
     let roots = file.roots().map_err(|error| DataDirError::Damaged {

@@ -31,7 +31,7 @@ struct RootRequest {
     root: Blob,
 }
 
-/// Returns the digest of the gateway key that [`found`] uses in this directory. Generates the key if there is none yet.
+/// Returns the digest of the gateway key that [`found_federation`] uses in this directory. Generates the key if there is none yet.
 ///
 /// # Errors
 /// [`EnrollError`] if the key cannot be generated or stored.
@@ -43,7 +43,7 @@ pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollE
 ///
 /// # Errors
 /// [`EnrollError`] if keys or certificates cannot be generated or stored.
-pub fn found(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, EnrollError> {
+pub fn found_federation(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, EnrollError> {
     found_under(name, data, || RootAuthority::create(&name.federation, clock::now()))
 }
 

@@ -16,7 +16,7 @@ use isthmus_settings::registry::GatewayName;
 
 use super::backup::{self, Author, BackupError, BackupImage, BackupReadError};
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, EnrolledGateway, resume};
+use super::enroll::{EnrollError, EnrolledGateway, load_enrollment};
 use super::restore::{RestoreError, Restored, restore};
 use crate::raft::store::{self, StoreContents};
 
@@ -113,7 +113,7 @@ pub fn read_surviving_state(name: &GatewayName, data: &DataDir) -> Result<Remain
 
 fn load_member(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, RecoverError> {
     let path = data.path().display().to_string();
-    resume(name, data)?.ok_or(RecoverError::NoMember { path })
+    load_enrollment(name, data)?.ok_or(RecoverError::NoMember { path })
 }
 
 /// Makes this gateway the only voter of the federation in its store. The old registry file is moved aside.
@@ -212,7 +212,7 @@ mod tests {
         let (cluster, gateway) = (name.cluster, name.gateway);
         let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: name.east_west }));
         let id = isthmus_identity::random_digest().expect("drawn");
-        store::seed(&member.data.registry_path(), id, member.node, peer, registry).expect("seeded");
+        store::seed_from_registry(&member.data.registry_path(), id, member.node, peer, registry).expect("seeded");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use isthmus_settings::registry::GatewayName;
 
 use super::backup::BackupImage;
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, EnrolledGateway, NewGateway, resume};
+use super::enroll::{EnrollError, EnrolledGateway, NewGateway, load_enrollment};
 use crate::raft::lineage::BootstrapTrust;
 use crate::raft::{lineage, store};
 use crate::rpc::peer::{PeerAddress, RaftPeer};
@@ -113,7 +113,7 @@ pub fn restore(
         return Err(RestoreError::RegistryExists { path: data.registry_path().display().to_string() });
     }
     let roots = image.open_roots(identity)?;
-    let present = resume(name, data)?.filter(|member| is_on_record(member, node, record));
+    let present = load_enrollment(name, data)?.filter(|member| is_on_record(member, node, record));
     let (taken_at, drawn) = (image.taken_at, random_digest()?);
     let restoration = |survivor| Restoration { lineage: drawn, survivor, taken_at, at: now.into() };
     let registry = image.registry;
@@ -148,7 +148,7 @@ pub fn restore(
     data.update_node(|file| file.with_restored(id, lineage::lineage_mark(&registry)))?;
     let (cluster, gateway) = (name.cluster.clone(), name.gateway.clone());
     let address = PeerAddress { cluster, gateway, east_west: name.east_west };
-    store::seed(&data.registry_path(), id, node, RaftPeer(Some(address)), &registry)?;
+    store::seed_from_registry(&data.registry_path(), id, node, RaftPeer(Some(address)), &registry)?;
     Ok(Restored { node, kept_identity, registry })
 }
 
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!((again.node, latest(&again)), (once.node, latest(&once)));
         assert_ne!(again.registry.lineage(), once.registry.lineage(), "another restored registry");
         // The resumed member can unseal the root key.
-        let resumed = resume(&name(), &data).expect("reads").expect("a member");
+        let resumed = load_enrollment(&name(), &data).expect("reads").expect("a member");
         let trust = again.registry.trust().expect("founded");
         assert!(RootAuthority::unseal(&name().federation, trust.issuer(), resumed.node, &resumed.opening_key).is_ok());
     }

@@ -23,7 +23,7 @@ const HANDOVER_START_HEARTBEATS: u32 = 3;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Repeats the announcement while this gateway's new address is not in the registry, or while it is shutting down.
-pub(super) async fn repeat(context: Arc<NodeContext>) {
+pub(super) async fn repeat_announcements(context: Arc<NodeContext>) {
     let mut unchanged = (None, Instant::now());
     let mut due_at = Instant::now();
     loop {
@@ -31,7 +31,7 @@ pub(super) async fn repeat(context: Arc<NodeContext>) {
             (unchanged, due_at) = ((context.changed_address(), Instant::now()), Instant::now());
         }
         if due_at <= Instant::now() || context.is_stopping.load(Ordering::Relaxed) {
-            announce(&context).await;
+            announce_to_peers(&context).await;
             due_at = Instant::now() + backoff_since(unchanged.1);
         }
         sleep(ANNOUNCE_INTERVAL).await;
@@ -48,7 +48,7 @@ pub(super) async fn ask_for_heartbeats(context: Arc<NodeContext>) {
     let is_left_out = |status: &RegistryStatus| status.role == Role::Learner && status.stale_since.is_some();
     let mut status = context.status.subscribe();
     let RegistryStatus { role, leader, .. } = *status.borrow();
-    let greeting = context.greet(|id, _| role == Role::Learner && leader == Some(id));
+    let greeting = context.greet_members(|id, _| role == Role::Learner && leader == Some(id));
     tokio::select! {
         _ = greeting => {}
         _ = status.wait_for(is_left_out) => {}
@@ -57,7 +57,7 @@ pub(super) async fn ask_for_heartbeats(context: Arc<NodeContext>) {
         let began = Instant::now();
         loop {
             let voters = status.borrow().voters.clone();
-            context.greet(|id, _| voters.contains(&id)).await;
+            context.greet_members(|id, _| voters.contains(&id)).await;
             if timeout(backoff_since(began), status.wait_for(|status| !is_left_out(status))).await.is_ok() {
                 break;
             }
@@ -65,17 +65,17 @@ pub(super) async fn ask_for_heartbeats(context: Arc<NodeContext>) {
     }
 }
 
-async fn announce(context: &NodeContext) {
+async fn announce_to_peers(context: &NodeContext) {
     let is_stopping = context.is_stopping.load(Ordering::Relaxed);
     if is_stopping {
         context.resignations.record(Resignation::Stopping, context.node);
     }
     if context.changed_address().is_some() {
-        context.greet(|_, _| true).await;
+        context.greet_members(|_, _| true).await;
     } else if is_stopping {
         // Notify the voters and the local cluster's gateways, because any of them may become leader.
         let voters = context.status.borrow().voters.clone();
-        context.greet(|id, node| voters.contains(&id) || node.cluster == context.name.cluster).await;
+        context.greet_members(|id, node| voters.contains(&id) || node.cluster == context.name.cluster).await;
     }
 }
 
@@ -85,8 +85,8 @@ pub(super) async fn hand_over_vote(context: &Arc<NodeContext>) -> bool {
     context.is_stopping.store(true, Ordering::Relaxed);
     let (own, mut status, announcer) = (context.node, context.status.subscribe(), context.clone());
     let before = status.borrow().clone();
-    tokio::spawn(async move { announce(&announcer).await });
-    let registry = context.committed();
+    tokio::spawn(async move { announce_to_peers(&announcer).await });
+    let registry = context.committed_registry();
     let has_siblings = registry.clusters().len() < registry.members().count();
     if !has_siblings || !before.voters.contains(&own) || before.stale_since.is_some() {
         return false;
@@ -97,7 +97,7 @@ pub(super) async fn hand_over_vote(context: &Arc<NodeContext>) -> bool {
     }
     // In a registry without roles, the voters hold the root key, so wait until another gateway has it.
     let is_key_elsewhere = || {
-        context.committed().trust().is_none_or(|trust| match &trust.issuer().custody {
+        context.committed_registry().trust().is_none_or(|trust| match &trust.issuer().custody {
             Custody::Sealed { envelopes } => envelopes.0.keys().any(|keeper| *keeper != own),
             Custody::Offline => true,
         })

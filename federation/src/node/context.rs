@@ -20,7 +20,7 @@ use crate::raft::protocol::PeerProtocols;
 use crate::raft::resignations::Resignations;
 use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::Dialer;
-use crate::rpc::greet::{GreetingResult, greet};
+use crate::rpc::greet::{GreetingResult, send_greeting};
 use crate::rpc::peer::PeerAddress;
 
 /// Maximum number of concurrent `Greet` calls. One round covers the design target of 200 gateways.
@@ -79,7 +79,7 @@ impl NodeContext {
         }
     }
 
-    pub(super) fn committed(&self) -> Arc<Registry> {
+    pub(super) fn committed_registry(&self) -> Arc<Registry> {
         self.registry.borrow().clone()
     }
 
@@ -98,14 +98,14 @@ impl NodeContext {
 
     /// Returns this gateway's current address, if it differs from the address in the registry.
     pub(super) fn changed_address(&self) -> Option<SocketAddr> {
-        let recorded = self.committed().nodes().get(&self.node)?.east_west;
+        let recorded = self.committed_registry().nodes().get(&self.node)?.east_west;
         self.addresses().map(|present| present.east_west).filter(|present| *present != recorded)
     }
 
     /// Sends a `Greeting` to each other member that matches `is_selected`, and returns the responses.
-    pub(super) async fn greet(&self, is_selected: impl Fn(NodeId, &NodeRecord) -> bool) -> Vec<GreetedPeer> {
+    pub(super) async fn greet_members(&self, is_selected: impl Fn(NodeId, &NodeRecord) -> bool) -> Vec<GreetedPeer> {
         let moved_to = self.changed_address().map(|address| address.to_string()).unwrap_or_default();
-        let registry = self.committed();
+        let registry = self.committed_registry();
         let (stopping, founded_at) = (self.is_stopping.load(Ordering::Relaxed), registry.founded_at().map(|at| at.0));
         let greeting = &Greeting { moved_to, stopping, founded_at };
         let others: Vec<(NodeId, PeerAddress)> = registry
@@ -114,7 +114,7 @@ impl NodeContext {
             .map(|(id, node)| (*id, node.into()))
             .collect();
         let greetings = others.into_iter().map(|(node, peer)| async move {
-            GreetedPeer { node, answer: greet(&self.dialer, &peer, greeting.clone()).await, peer }
+            GreetedPeer { node, answer: send_greeting(&self.dialer, &peer, greeting.clone()).await, peer }
         });
         futures_util::stream::iter(greetings).buffered(CONCURRENT_GREETINGS_MAX).collect().await
     }

@@ -35,9 +35,9 @@ impl Handle {
             let is_undone =
                 |registry: &Registry| former.as_ref().is_some_and(|(former, _)| registry.declaration() == Some(former));
             let is_due = |registry: &Registry| history.should_apply(registry, context.node) || is_undone(registry);
-            let known = context.committed();
+            let known = context.committed_registry();
             if (is_due(&known) || history.updated_from(&known).is_some()) && self.catch_up().await {
-                let before = context.committed();
+                let before = context.committed_registry();
                 if is_due(&before) {
                     let command =
                         Command::Declare { declaration: declaration.clone(), gateway: context.name.gateway.clone() };
@@ -51,7 +51,7 @@ impl Handle {
                             .map(|before| (before.clone(), Instant::now()));
                     }
                 }
-                if let Some(next) = history.updated_from(&context.committed()) {
+                if let Some(next) = history.updated_from(&context.committed_registry()) {
                     history = next;
                     save_history(context, &history);
                 }
@@ -63,7 +63,7 @@ impl Handle {
     /// Waits until the replica has applied everything committed before this call, and returns whether that succeeded. A
     /// lagging replica would show outdated declarations.
     async fn catch_up(&self) -> bool {
-        let Some(instance) = self.0.running() else { return false };
+        let Some(instance) = self.0.running_instance() else { return false };
         instance.stop.run_until_cancelled(instance.proposer.read_barrier()).await == Some(true)
     }
 }

@@ -60,7 +60,7 @@ pub(super) fn start_error(error: impl std::fmt::Display) -> StartError {
 
 /// Opens the gateway's store. A gateway that had a registry never starts with an empty one: as a voter it would have
 /// forgotten entries that it acknowledged.
-pub(super) async fn open(
+pub(super) async fn open_store(
     NodeContext { data, options, registry, .. }: &NodeContext,
 ) -> Result<(LogStore, StateMachine), StartError> {
     let (path, shown) = (data.registry_path(), || data.registry_path().display().to_string());
@@ -99,7 +99,7 @@ async fn retry_while_locked<T>(open: impl Fn() -> Result<T, OpenError>) -> Resul
 
 /// Calls `seed` to replace the stopped replica's file with a registry of lineage `mark`. The new file keeps the id, so
 /// a single rename decides which registry survives a crash. The old file is kept as `registry.redb.lost`.
-pub(super) async fn replace(
+pub(super) async fn replace_store(
     context: &NodeContext,
     mark: Blob,
     seed: impl FnOnce(&Path, Digest) -> Result<(), SeedError> + Send + 'static,

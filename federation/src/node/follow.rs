@@ -83,7 +83,7 @@ pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
 pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        if supervisor.running().is_some_and(|instance| instance.lineage().has_competing_registry()) {
+        if supervisor.running_instance().is_some_and(|instance| instance.lineage().has_competing_registry()) {
             follow_or_report_conflict(&supervisor).await;
             sleep(RETRY_PAUSE).await;
         }
@@ -95,8 +95,8 @@ async fn diverged_peers(
     context: &NodeContext,
     is_selected: impl Fn(&ClusterName) -> bool,
 ) -> Vec<(PeerAddress, ReplicaState)> {
-    let greeted = context.greet(|_, node| is_selected(&node.cluster)).await;
-    let own = lineage_mark(&context.committed());
+    let greeted = context.greet_members(|_, node| is_selected(&node.cluster)).await;
+    let own = lineage_mark(&context.committed_registry());
     let rival = |GreetedPeer { peer, answer, .. }| match answer {
         GreetingResult::State(state) if state.lineage != own.0 && state.has_quorum => Some((peer, state)),
         _ => None,
@@ -122,10 +122,10 @@ fn successor_root_keys(context: &NodeContext) -> Vec<Digest> {
 
 async fn follow_or_report_conflict(supervisor: &Supervisor) {
     let (context, mut conflict) = (&supervisor.context, None);
-    let (own, known) = (&context.name.cluster, context.committed());
+    let (own, known) = (&context.name.cluster, context.committed_registry());
     let rivals = diverged_peers(context, |cluster| cluster == own || !known.is_untrusted(cluster)).await;
     for (peer, state) in &rivals {
-        let (registry, takeovers) = (context.committed(), verified_takeovers(state));
+        let (registry, takeovers) = (context.committed_registry(), verified_takeovers(state));
         let choice =
             state.choice.as_ref().filter(|choice| peer.cluster == *own && choice.lineage == lineage_mark(&registry).0);
         let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
@@ -139,9 +139,9 @@ async fn follow_or_report_conflict(supervisor: &Supervisor) {
             choice.and_then(|choice| choice.cluster.parse().ok()),
             check_takeovers(context, &registry, &takeovers),
         ) {
-            (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
+            (Some(chosen), _) => follow_chosen_registry(supervisor, &chosen).await,
             (None, Ok(taker)) if *taker == peer.cluster || (can_stand_in && !taker_answers) => {
-                follow(supervisor, &registry, peer, state, RejoinMode::Automatic).await
+                switch_registry(supervisor, &registry, peer, state, RejoinMode::Automatic).await
             }
             (None, Ok(_)) if taker_answers || conflict.is_some() => continue,
             (None, Ok(_)) => Err(FollowError::Conflict("none of its gateways answers".to_owned())),
@@ -155,7 +155,7 @@ async fn follow_or_report_conflict(supervisor: &Supervisor) {
             Err(error) => return tracing::warn!(%error, "switching to the takeover's registry failed; retrying"),
         }
     }
-    if let (Some((taker, source, why)), Some(instance)) = (conflict, supervisor.running()) {
+    if let (Some((taker, source, why)), Some(instance)) = (conflict, supervisor.running_instance()) {
         let place = if source == *own { format!("at gateway {}", context.own_name()) } else { format!("in {own}") };
         instance.lineage().record_conflict(format!(
             "{} does not follow the takeover by {taker}: {why}. Choose one registry: `isthmus registry follow {source}` \
@@ -166,32 +166,33 @@ async fn follow_or_report_conflict(supervisor: &Supervisor) {
 }
 
 /// Follows the registry that an operator chose.
-pub(super) async fn follow_chosen(supervisor: &Supervisor, cluster: &ClusterName) -> Result<(), FollowError> {
-    let (context, registry) = (&supervisor.context, supervisor.context.committed());
+pub(super) async fn follow_chosen_registry(supervisor: &Supervisor, cluster: &ClusterName) -> Result<(), FollowError> {
+    let (context, registry) = (&supervisor.context, supervisor.context.committed_registry());
     let source = diverged_peers(context, |known| known == cluster).await.into_iter().next();
     let (peer, state) = source.ok_or_else(|| FollowError::NoSource(cluster.clone()))?;
-    follow(supervisor, &registry, &peer, &state, RejoinMode::Operator).await?;
+    switch_registry(supervisor, &registry, &peer, &state, RejoinMode::Operator).await?;
     context.choice.send_replace(Some(Choice { lineage: lineage_mark(&registry).0, cluster: cluster.to_string() }));
     Ok(())
 }
 
 /// Replaces the registry `own` with the registry of `peer`. The replica stops first, so that its report includes every
 /// entry that it acknowledged.
-async fn follow(
+async fn switch_registry(
     supervisor: &Supervisor,
-    own: &Registry,
+    local_registry: &Registry,
     peer: &PeerAddress,
     state: &ReplicaState,
     consent: RejoinMode,
 ) -> Result<(), FollowError> {
     let context = &supervisor.context;
-    let has_left = has_replaced(own, &state.lineage)
-        || supervisor.running().is_some_and(|instance| instance.lineage().has_discarded(&state.lineage));
+    let has_left = has_replaced(local_registry, &state.lineage)
+        || supervisor.running_instance().is_some_and(|instance| instance.lineage().has_discarded(&state.lineage));
     if has_left || verified_takeovers(state).is_empty() {
         return Err(FollowError::NoTakeover(peer.cluster.clone()));
     }
     let request = |registry: &Registry, dry_run| {
-        let report = serde_json::to_vec(&registry.report(context.committed().revision())).map_err(transfer_error)?;
+        let report = serde_json::to_vec(&registry.merge_report(context.committed_registry().revision()))
+            .map_err(transfer_error)?;
         Ok::<_, FollowError>(RejoinRequest {
             node: context.node,
             report,
@@ -201,17 +202,17 @@ async fn follow(
         })
     };
     // Dry run: detect conflicts before stopping Raft.
-    rejoin(context, peer, request(own, true)?).await?;
+    request_rejoin(context, peer, request(local_registry, true)?).await?;
     let replace = async {
         let whole = file::inspect(context).await?.registry;
-        if whole.lineage() != own.lineage() {
+        if whole.lineage() != local_registry.lineage() {
             return Err(transfer_error("the local registry was replaced during the transfer"));
         }
-        let bytes = rejoin(context, peer, request(&whole, false)?).await?;
+        let bytes = request_rejoin(context, peer, request(&whole, false)?).await?;
         let image = context
             .options
             .disk
-            .run(|| Encoded::new(bytes).read())
+            .run(|| Encoded::new(bytes).decode_image())
             .await
             .map_err(transfer_error)?
             .map_err(transfer_error)?;
@@ -219,7 +220,7 @@ async fn follow(
         if mark.0 != state.lineage || image.registry.epoch() <= whole.epoch() {
             return Err(transfer_error("the snapshot has an unexpected lineage or no newer epoch; check the clocks"));
         }
-        file::replace(context, mark, move |path, id| store::seed_image(path, id, &image)).await?;
+        file::replace_store(context, mark, move |path, id| store::seed_from_snapshot(path, id, &image)).await?;
         tracing::warn!(cluster = %peer.cluster, "this gateway has switched to the registry created by a takeover");
         Ok(())
     };
@@ -227,7 +228,11 @@ async fn follow(
 }
 
 /// Sends this gateway's registry report to `peer`, and returns the peer's snapshot.
-async fn rejoin(context: &NodeContext, peer: &PeerAddress, request: RejoinRequest) -> Result<Vec<u8>, FollowError> {
+async fn request_rejoin(
+    context: &NodeContext,
+    peer: &PeerAddress,
+    request: RejoinRequest,
+) -> Result<Vec<u8>, FollowError> {
     let mut client = PeeringClient::new(context.dialer.channel(peer));
     let mut pieces = timeout(REJOIN_TIMEOUT, client.rejoin(request)).await.map_err(transfer_error)??.into_inner();
     let mut bytes = Vec::new();

@@ -67,17 +67,17 @@ impl RaftInstance {
     pub(super) async fn start(context: &Arc<NodeContext>, founding: Option<Command>) -> Result<Self, StartError> {
         let ReplicaOptions { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } =
             context.options.clone();
-        let (log, machine) = file::open(context).await?;
+        let (log, machine) = file::open_store(context).await?;
         let (registry, due, digests, checkpoint) =
             (machine.watch(), machine.watch_next_snapshot(), machine.digests(), machine.checkpoint());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
-        let network = network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
+        let network = build_network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
         let RaftClientFactory { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
         let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
         network.state.get_or_init(|| raft.server_metrics());
         if founding.is_some() {
-            initialize(&raft, context).await?;
+            initialize_as_sole_voter(&raft, context).await?;
         }
         let (writer, writing) = Writer::new(raft.clone(), stop.clone());
         let election = Election::new(raft.clone(), writer.clone(), network);
@@ -107,7 +107,7 @@ impl RaftInstance {
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
         let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);
-        let services = services(service, &proposer, registry, context.status.subscribe(), indirect_paths);
+        let services = build_rpc_services(service, &proposer, registry, context.status.subscribe(), indirect_paths);
         let instance = Self {
             proposer,
             election,
@@ -141,7 +141,7 @@ impl RaftInstance {
         let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
         let ReplicationMonitor { raft, clocks, growth, lately, .. } = self.replicating.clone();
         self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
-        self.spawn(snapshot::build(raft.clone(), self.snapshot.clone(), stop()));
+        self.spawn(snapshot::build_due_snapshots(raft.clone(), self.snapshot.clone(), stop()));
         let sources = status::StatusSources {
             raft,
             quorum: self.quorum.clone(),
@@ -181,7 +181,7 @@ impl RaftInstance {
         }
         self.spawn(records::persist_lineage(context.data.clone(), context.registry.subscribe()));
         self.spawn(records::record_rollback(context.data.clone(), self.lineage().clone(), rolled_back));
-        self.spawn(records::deny_retired(context.clone(), self.proposer.clone()));
+        self.spawn(records::deny_retired_keys(context.clone(), self.proposer.clone()));
         self.spawn(records::propose_addresses(context.clone(), self.proposer.clone()));
     }
 
@@ -198,7 +198,7 @@ impl RaftInstance {
 }
 
 /// Builds the Raft network layer, with the lineage and rollback state from the data directory.
-fn network(
+fn build_network(
     context: &NodeContext,
     registry: watch::Receiver<Arc<Registry>>,
     log: LogStore,
@@ -235,7 +235,7 @@ fn network(
 }
 
 /// Initializes Raft with this replica as the only voter, unless it is already initialized.
-async fn initialize(raft: &Raft, NodeContext { node, name, .. }: &NodeContext) -> Result<(), StartError> {
+async fn initialize_as_sole_voter(raft: &Raft, NodeContext { node, name, .. }: &NodeContext) -> Result<(), StartError> {
     if raft.is_initialized().await.map_err(start_error)? {
         return Ok(());
     }
@@ -244,7 +244,7 @@ async fn initialize(raft: &Raft, NodeContext { node, name, .. }: &NodeContext) -
     raft.initialize(BTreeMap::from([(*node, RaftPeer(Some(address)))])).await.map_err(start_error)
 }
 
-fn services(
+fn build_rpc_services(
     raft: RaftService,
     proposer: &Proposer,
     registry: watch::Receiver<Arc<Registry>>,

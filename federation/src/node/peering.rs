@@ -53,7 +53,7 @@ impl PeeringService {
 
     /// Records the shutdown or address change that a member announces in its greeting.
     fn record_greeting(&self, caller: &GatewayCaller, greeting: &Greeting) {
-        let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed());
+        let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed_registry());
         let Principal::Gateway(name) = &caller.id().principal else { return };
         let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
         context.dialer.link(&node.into()).wake();
@@ -74,7 +74,7 @@ impl PeeringService {
         &self,
         cluster: &ClusterName,
     ) -> Result<(mpsc::Sender<RejoinItem>, ReceiverStream<RejoinItem>), Status> {
-        let is_keeper = self.supervisor.context.committed().keeper_clusters().contains(cluster);
+        let is_keeper = self.supervisor.context.committed_registry().keeper_clusters().contains(cluster);
         let mut returns = self.rejoins.lock().await;
         returns.retain(|_, sender| sender.strong_count() > 0);
         if returns.contains_key(cluster) || (returns.len() >= CONCURRENT_REJOINS_MAX && !is_keeper) {
@@ -86,7 +86,11 @@ impl PeeringService {
     }
 
     /// Commits the changes from the caller's registry, and returns the resulting snapshot; `None` for a dry run.
-    async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<SnapshotImage>, Status> {
+    async fn merge_caller_registry(
+        &self,
+        caller: &GatewayCaller,
+        request: RejoinRequest,
+    ) -> Result<Option<SnapshotImage>, Status> {
         let (context, mut repeats) = (&self.supervisor.context, self.merge_lock.lock().await);
         if let Some(wait) = repeats.remaining_delay(request.node, Instant::now()) {
             let seconds = wait.as_secs() + 1;
@@ -97,15 +101,19 @@ impl PeeringService {
         let conflict = |why: &dyn ToString| Status::failed_precondition(why.to_string());
         let report = codec::read(&request.report).map_err(|error| conflict(&error))?;
         let consent = if request.chosen { RejoinMode::Operator } else { RejoinMode::Automatic };
-        let planned =
-            context.committed().plan_rejoin(&context.name.cluster, (caller.cluster(), request.node), &report, consent);
+        let planned = context.committed_registry().plan_rejoin(
+            &context.name.cluster,
+            (caller.cluster(), request.node),
+            &report,
+            consent,
+        );
         let changes = planned.map_err(|error| conflict(&error))?;
         if request.dry_run {
             return Ok(None);
         }
         repeats.record(request.node, Instant::now());
         let ended: Vec<_> = serde_json::from_slice(&request.ended_maintenance).unwrap_or_default();
-        for command in context.committed().maintenance_to_end(caller.cluster(), &ended) {
+        for command in context.committed_registry().maintenance_to_end(caller.cluster(), &ended) {
             if let Err(error) = self.supervisor.propose(command).await {
                 tracing::warn!(%error, "cannot record that the rejoining cluster ended a drain or evacuation");
             }
@@ -113,22 +121,22 @@ impl PeeringService {
         let mut before = 0;
         // Only a keeper can commit a rejoin. A gateway that rejoins through a non-keeper has no changes to merge, and
         // gets the latest snapshot.
-        let is_keeper = context.committed().keeper_clusters().contains(&context.name.cluster);
-        for changes in if is_keeper { in_batches(changes) } else { Vec::new() } {
-            before = context.committed().revision();
+        let is_keeper = context.committed_registry().keeper_clusters().contains(&context.name.cluster);
+        for changes in if is_keeper { split_into_batches(changes) } else { Vec::new() } {
+            before = context.committed_registry().revision();
             self.supervisor.propose(Command::Merge { changes }).await.map_err(|error| match error {
                 ProposeError::Refused(refusal) => conflict(&refusal),
                 error @ ProposeError::NoQuorum { .. } => Status::unavailable(error.to_string()),
             })?;
         }
-        let image = self.supervisor.running().map(|instance| instance.snapshot.borrow().clone());
+        let image = self.supervisor.running_instance().map(|instance| instance.snapshot.borrow().clone());
         let image = image.filter(|image| image.registry.revision() > before);
         image.map(Some).ok_or_else(|| Status::unavailable("the peer has not applied the rejoin yet"))
     }
 }
 
 /// Divides changes into commands that can be forwarded to the leader.
-fn in_batches(changes: Vec<CarriedChange>) -> Vec<Vec<CarriedChange>> {
+fn split_into_batches(changes: Vec<CarriedChange>) -> Vec<Vec<CarriedChange>> {
     let (mut batches, mut room) = (Vec::<Vec<CarriedChange>>::new(), 0);
     for change in changes {
         let len = serde_json::to_vec(&change).map_or(0, |json| json.len());
@@ -153,9 +161,9 @@ impl peering_server::Peering for PeeringService {
         self.supervisor.check_founding(request.get_ref().founded_at, &caller)?;
         self.record_greeting(&caller, request.get_ref());
         let context = &self.supervisor.context;
-        let (registry, status) = (context.committed(), context.status.borrow().clone());
+        let (registry, status) = (context.committed_registry(), context.status.borrow().clone());
         let takes_part = status.role != Role::Stopped
-            && self.supervisor.running().is_some_and(|instance| instance.lineage().may_participate());
+            && self.supervisor.running_instance().is_some_and(|instance| instance.lineage().may_participate());
         Ok(Response::new(ReplicaState {
             lineage: lineage_mark(&registry).0,
             revision: registry.revision(),
@@ -169,7 +177,7 @@ impl peering_server::Peering for PeeringService {
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<Self::RejoinStream>, Status> {
         let caller = caller::calling_gateway(&request)?;
         let (sender, pieces) = self.admit_rejoin(caller.cluster()).await?;
-        let Some(image) = self.merge(&caller, request.into_inner()).await? else {
+        let Some(image) = self.merge_caller_registry(&caller, request.into_inner()).await? else {
             return Ok(Response::new(pieces));
         };
         let encoded = self.supervisor.context.options.disk.run(move || Encoded::from_image(&image).ok()).await;

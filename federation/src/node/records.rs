@@ -34,7 +34,9 @@ pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver
     loop {
         let noted = registry.borrow_and_update().clone();
         let note = |mut file: NodeFile| {
-            file.origin = BootstrapTrust::of(&noted).filter(|_| !noted.predates(file.node)).unwrap_or(file.origin);
+            file.origin = BootstrapTrust::from_registry(&noted)
+                .filter(|_| !noted.predates_node(file.node))
+                .unwrap_or(file.origin);
             file.with_lineage(lineage::lineage_mark(&noted))
         };
         if let Err(error) = data.update_node(note) {
@@ -52,9 +54,9 @@ pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver
 pub(super) async fn persist_protocols(context: Arc<NodeContext>) {
     let (spoken, mut written) = (&context.peer_protocols.0, BTreeMap::new());
     while spoken.subscribe().wait_for(|all| *all != written).await.is_ok() {
-        let registry = context.committed();
+        let registry = context.committed_registry();
         spoken.send_modify(|all| {
-            all.retain(|id, _| registry.nodes().contains_key(id) || registry.predates(*id));
+            all.retain(|id, _| registry.nodes().contains_key(id) || registry.predates_node(*id));
             written.clone_from(all);
         });
         if let Err(error) = context.data.write_json(&context.data.protocols_path(), &written) {
@@ -65,11 +67,13 @@ pub(super) async fn persist_protocols(context: Arc<NodeContext>) {
 }
 
 /// While this gateway is the leader, proposes denying the keys of removed gateways once their grace period ends.
-pub(super) async fn deny_retired(context: Arc<NodeContext>, proposer: Proposer) {
+pub(super) async fn deny_retired_keys(context: Arc<NodeContext>, proposer: Proposer) {
     let mut registry = context.registry.subscribe();
     while registry.wait_for(|registry| registry.next_retirement().is_some()).await.is_ok() {
-        let is_due =
-            context.committed().next_retirement().is_some_and(|due| due <= context.options.clocks.local_time());
+        let is_due = context
+            .committed_registry()
+            .next_retirement()
+            .is_some_and(|due| due <= context.options.clocks.local_time());
         let leads = context.status.borrow().leader == Some(context.node);
         if is_due
             && leads
@@ -84,7 +88,7 @@ pub(super) async fn deny_retired(context: Arc<NodeContext>, proposer: Proposer) 
 /// Proposes the command that creates the federation until it is committed. After a restart, replaying the log usually
 /// suffices; the command is idempotent.
 pub(super) async fn propose_founding(context: Arc<NodeContext>, proposer: Proposer, founding: Command) {
-    while context.committed().federation().is_none() {
+    while context.committed_registry().federation().is_none() {
         match proposer.propose(founding.clone()).await {
             Ok(_) => tracing::info!(cluster = %proposer.cluster, "founded the federation"),
             Err(error) => tracing::warn!(%error, "committing the federation's founding failed; retrying"),
@@ -101,7 +105,7 @@ pub(super) async fn propose_addresses(context: Arc<NodeContext>, proposer: Propo
     let node = context.node;
     let mut registry = context.registry.subscribe();
     loop {
-        let agreed = context.committed();
+        let agreed = context.committed_registry();
         let locality = &agreed.effective_locality(&context.name.cluster, &context.name.locality);
         let known = agreed.nodes().get(&node).map(|known| {
             let addresses = GatewayAddresses { east_west: known.east_west, advertised: known.advertised.clone() };

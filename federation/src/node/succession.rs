@@ -18,7 +18,11 @@ impl Handle {
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn skip_guests(&self, root: Digest, nodes: BTreeSet<NodeId>) -> Result<Outcome, ProposeError> {
+    pub async fn skip_guests_in_rotation(
+        &self,
+        root: Digest,
+        nodes: BTreeSet<NodeId>,
+    ) -> Result<Outcome, ProposeError> {
         self.propose(Command::SkipGuests { root, nodes, succession: sign_new_root(&self.0.context) }).await
     }
 }
@@ -26,7 +30,7 @@ impl Handle {
 /// Signs the new root with the old root's key, which every guest trusts. Falls back to this gateway's key if the root
 /// key is unavailable.
 fn sign_new_root(context: &NodeContext) -> Option<Succession> {
-    let (registry, federation) = (context.committed(), &context.name.federation);
+    let (registry, federation) = (context.committed_registry(), &context.name.federation);
     let trust = registry
         .trust()
         .filter(|trust| trust.rotation().is_some_and(|rotation| rotation.phase == RotationPhase::Distribute))?;

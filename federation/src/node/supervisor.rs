@@ -47,12 +47,12 @@ impl Supervisor {
     }
 
     /// Returns the running Raft instance. Do not hold it for long, because it keeps the registry's file open.
-    pub(super) fn running(&self) -> Option<Arc<RaftInstance>> {
+    pub(super) fn running_instance(&self) -> Option<Arc<RaftInstance>> {
         self.running.borrow().clone()
     }
 
     pub(super) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
-        self.running().map_or(Ok(()), |instance| instance.lineage().check_founding(theirs, caller))
+        self.running_instance().map_or(Ok(()), |instance| instance.lineage().check_founding(theirs, caller))
     }
 
     /// Proposes a command. A proposal that is in flight when the replica stops is not retried, because the registry may
@@ -62,7 +62,7 @@ impl Supervisor {
         if !self.context.shutdown.is_cancelled() {
             let _ = timeout(PROPOSE_TIMEOUT, self.running.subscribe().wait_for(Option::is_some)).await;
         }
-        let instance = self.running().ok_or_else(stopped)?;
+        let instance = self.running_instance().ok_or_else(stopped)?;
         instance.stop.run_until_cancelled(instance.proposer.propose(command)).await.ok_or_else(stopped)?
     }
 
@@ -114,7 +114,7 @@ impl Supervisor {
 
     /// Returns a proxy for the gRPC service `S` of the currently running replica, because connections outlive replica
     /// restarts.
-    pub(super) fn service<S>(&self) -> ReplicaServiceProxy<S> {
+    pub(super) fn service_proxy<S>(&self) -> ReplicaServiceProxy<S> {
         ReplicaServiceProxy(self.running.subscribe(), PhantomData)
     }
 }

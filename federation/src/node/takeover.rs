@@ -54,10 +54,14 @@ pub enum TakeoverError {
     #[error("the root's key is offline, so its holder must sign the takeover: see `isthmus registry takeover --help`")]
     Unsigned,
     /// The signature does not match this gateway and its current registry.
-    #[error("the takeover was not signed by the root for this gateway and its current registry: export and sign it again")]
+    #[error(
+        "the takeover was not signed by the root for this gateway and its current registry: export and sign it again"
+    )]
     WrongSignature,
     /// The root's key cannot be used here.
-    #[error("this gateway cannot sign with the root's key ({0}): use a gateway that `isthmus ca show` lists as a keeper")]
+    #[error(
+        "this gateway cannot sign with the root's key ({0}): use a gateway that `isthmus ca show` lists as a keeper"
+    )]
     Key(#[from] IdentityError),
     /// The registry's file could not be replaced.
     #[error(transparent)]
@@ -67,11 +71,11 @@ pub enum TakeoverError {
 /// Queries all members and returns the takeover plan. Fails if the registry can continue without a takeover.
 pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Result<TakeoverPlan, TakeoverError> {
     let context = &supervisor.context;
-    let greeted = context.greet(|_, _| true).await;
-    let (registry, status) = (context.committed(), context.status.borrow().clone());
-    let lineage = supervisor.running().map(|instance| instance.lineage().clone());
+    let greeted = context.greet_members(|_, _| true).await;
+    let (registry, status) = (context.committed_registry(), context.status.borrow().clone());
+    let lineage = supervisor.running_instance().map(|instance| instance.lineage().clone());
     // If two registries conflict, allow the takeover: that is how an operator chooses the local registry.
-    let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict().is_some());
+    let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict_reason().is_some());
     let takes_part = lineage.is_some_and(|lineage| lineage.may_participate());
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
     let (mut answering, mut unresponsive, mut ahead) =
@@ -111,7 +115,7 @@ pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Resul
             return Err(TakeoverError::OnlyAdministratorsLost);
         }
     }
-    Ok(TakeoverPlan { takeover: registry.takeover_by(context.node, random_digest()?)?, unresponsive, ahead })
+    Ok(TakeoverPlan { takeover: registry.prepare_takeover(context.node, random_digest()?)?, unresponsive, ahead })
 }
 
 /// Makes this gateway the only voter of a new registry. If `signed` is `None`, the gateway signs the takeover with its
@@ -122,7 +126,7 @@ pub(super) async fn take_over(
     despite_quorum: bool,
 ) -> Result<(), TakeoverError> {
     let (context, planned) = (&supervisor.context, plan(supervisor, despite_quorum).await?.takeover);
-    let signed = signed.map_or_else(|| sign(context, planned), Ok)?;
+    let signed = signed.map_or_else(|| sign_with_root_key(context, planned), Ok)?;
     check_signature(context, &signed)?;
     let replace = async {
         // Check the signature again, now that the replica is stopped and the registry cannot change.
@@ -130,16 +134,18 @@ pub(super) async fn take_over(
         let (whole, now) = (file::inspect(context).await?.registry, context.options.clocks.local_time());
         let (registry, node) = (whole.into_taken_over(signed.clone(), now)?, context.node);
         let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();
-        file::replace(context, lineage_mark(&registry), move |path, id| store::seed(path, id, node, peer, &registry))
-            .await?;
+        file::replace_store(context, lineage_mark(&registry), move |path, id| {
+            store::seed_from_registry(path, id, node, peer, &registry)
+        })
+        .await?;
         tracing::warn!(revision = signed.takeover.revision, "this gateway has taken the registry over");
         Ok(())
     };
     supervisor.restart(replace).await
 }
 
-fn sign(context: &NodeContext, takeover: Takeover) -> Result<SignedTakeover, TakeoverError> {
-    let registry = context.committed();
+fn sign_with_root_key(context: &NodeContext, takeover: Takeover) -> Result<SignedTakeover, TakeoverError> {
+    let registry = context.committed_registry();
     let root = registry.trust().ok_or(Refusal::NotFounded)?.issuer();
     if root.custody == Custody::Offline {
         return Err(TakeoverError::Unsigned);
@@ -149,6 +155,6 @@ fn sign(context: &NodeContext, takeover: Takeover) -> Result<SignedTakeover, Tak
 }
 
 fn check_signature(context: &NodeContext, signed: &SignedTakeover) -> Result<(), TakeoverError> {
-    let expected = context.committed().takeover_by(context.node, signed.takeover.lineage)?;
+    let expected = context.committed_registry().prepare_takeover(context.node, signed.takeover.lineage)?;
     if takeover::verify(signed) == Some(&expected) { Ok(()) } else { Err(TakeoverError::WrongSignature) }
 }

@@ -97,7 +97,8 @@ impl MembershipChecker<'_> {
         let (mut status, mut pause) = (self.handle.status(), RETRY_DELAY_MIN);
         // Bound the wait: a gateway that stopped right after joining may never receive the registry.
         let _ =
-            timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates(self.node))).await;
+            timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates_node(self.node)))
+                .await;
         for round in 0.. {
             let (refusal, renewal_error) = self.query_peers(round).await;
             let before = self.standing.borrow().clone();
@@ -126,14 +127,14 @@ impl MembershipChecker<'_> {
 
     /// Returns the addresses of the local cluster's other gateways and of gateways that may vote. Guests are skipped:
     /// they are numerous and rarely dialed.
-    fn hosts(&self, registry: &Registry) -> BTreeSet<HostPort> {
+    fn hosts_to_query(&self, registry: &Registry) -> BTreeSet<HostPort> {
         let of = |node: &NodeRecord| match node.cluster == *self.handle.cluster() {
             true => vec![self.handle.dialer().default_address(&node.into()).into()],
             false if registry.role_of(&node.cluster).may_vote() => node.contact().hosts,
             false => Vec::new(),
         };
         let known = registry.members().filter(|(id, _)| **id != self.node).flat_map(|(_, node)| of(node));
-        let data = registry.predates(self.node).then(|| self.own.lock().data.clone());
+        let data = registry.predates_node(self.node).then(|| self.own.lock().data.clone());
         let seeds = data.and_then(|data| data.read_json::<BTreeMap<NodeId, node::Contact>>(&data.seeds_path()).ok()?);
         let seeds = seeds.into_iter().flatten().filter(|(id, _)| *id != self.node).flat_map(|(_, seed)| seed.hosts);
         known
@@ -147,7 +148,7 @@ impl MembershipChecker<'_> {
     /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
     async fn query_peers(&self, round: usize) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
-        let (hosts, mut asked) = (self.hosts(&registry), FuturesUnordered::new());
+        let (hosts, mut asked) = (self.hosts_to_query(&registry), FuturesUnordered::new());
         let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
         for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
             for connect in &self.dial_options.connectors {
@@ -161,7 +162,7 @@ impl MembershipChecker<'_> {
             let result = match reached {
                 Ok(contact) if self.is_expired() || contact.missed_rotation => {
                     is_lapsed = true;
-                    self.renew_at(&registry, contact).await
+                    self.renew_certificates_via(&registry, contact).await
                 }
                 Ok(_) => {
                     refusal = None;
@@ -191,10 +192,14 @@ impl MembershipChecker<'_> {
     }
 
     fn is_cut_off(&self, registry: &Registry) -> bool {
-        self.is_expired() || registry.predates(self.node) || self.handle.status().borrow().stale_since.is_some()
+        self.is_expired() || registry.predates_node(self.node) || self.handle.status().borrow().stale_since.is_some()
     }
 
-    fn client(&self, (connect, host): (&Connect, &HostPort), tls: Arc<ClientConfig>) -> ReadmissionClient<Channel> {
+    fn new_readmission_client(
+        &self,
+        (connect, host): (&Connect, &HostPort),
+        tls: Arc<ClientConfig>,
+    ) -> ReadmissionClient<Channel> {
         ReadmissionClient::new(tls_channel(connect, host.clone(), self.handle.dialer().federation().join_sni(), tls))
     }
 
@@ -212,9 +217,10 @@ impl MembershipChecker<'_> {
             }
             reached => return reached,
         };
-        let reply =
-            with_timeout(self.client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {}))
-                .await?;
+        let reply = with_timeout(
+            self.new_readmission_client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {}),
+        )
+        .await?;
         let mut signers = registry.clusters();
         signers.retain(|cluster| self.is_cut_off(registry) && is_administrator_or_keeper(registry, cluster));
         let as_of = UNIX_EPOCH + Duration::from_millis(registry.time().0);
@@ -238,7 +244,7 @@ impl MembershipChecker<'_> {
         way: (&Connect, &HostPort),
     ) -> Result<ReadmissionPeer, InquiryError> {
         let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
-        anonymous.set_trust(self.bundle(registry, roots.clone())?);
+        anonymous.set_trust(self.trust_bundle(registry, roots.clone())?);
         // While this gateway has quorum contact, accept answers only from its own cluster, administrators and keepers.
         let is_cut_off = self.is_cut_off(registry);
         let expected = move |id: &SpiffeId| {
@@ -248,21 +254,21 @@ impl MembershipChecker<'_> {
                     || is_administrator_or_keeper(&known, cluster)
                     || (is_cut_off && !known.is_untrusted(cluster)))
         };
-        let mut client = self.client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
-        let reply = self.inquire(&mut client, registry, Vec::new()).await?;
+        let mut client = self.new_readmission_client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
+        let reply = self.query_membership(&mut client, registry, Vec::new()).await?;
         let is_current = roots.last().is_some_and(|newest| reply.roots.contains(newest));
         roots.retain(|root| reply.roots.contains(root));
-        let missed_rotation =
-            is_current && self.bundle(registry, roots.clone())?.is_root_unknown(&self.own.lock().chain, clock::now());
+        let missed_rotation = is_current
+            && self.trust_bundle(registry, roots.clone())?.is_root_unknown(&self.own.lock().chain, clock::now());
         Ok(ReadmissionPeer { client, roots, successors: Vec::new(), missed_rotation })
     }
 
-    fn bundle(&self, registry: &Registry, roots: Vec<Vec<u8>>) -> Result<TrustBundle, IdentityError> {
+    fn trust_bundle(&self, registry: &Registry, roots: Vec<Vec<u8>>) -> Result<TrustBundle, IdentityError> {
         let denied = Arc::new(registry.denied_in(self.handle.cluster()));
         Ok(TrustBundle::new(self.handle.dialer().federation().clone(), roots)?.with_denied(denied))
     }
 
-    async fn inquire(
+    async fn query_membership(
         &self,
         client: &mut ReadmissionClient<Channel>,
         registry: &Registry,
@@ -278,16 +284,17 @@ impl MembershipChecker<'_> {
     }
 
     /// Gets new certificates through `contact`.
-    async fn renew_at(
+    async fn renew_certificates_via(
         &self,
         registry: &Registry,
         ReadmissionPeer { mut client, roots, successors, .. }: ReadmissionPeer,
     ) -> Result<(), InquiryError> {
-        let requests = self.own.lock().next_requests()?;
+        let requests = self.own.lock().next_signing_requests()?;
         let live = self.own.lock().live.clone();
         let (key, id) = live.key().zip(live.id()).ok_or(IdentityError::Key)?;
         let request = sign_readmission(&key, self.node, requests.clone())?;
-        let reply = self.inquire(&mut client, registry, serde_json::to_vec(&request).unwrap_or_default()).await?;
+        let reply =
+            self.query_membership(&mut client, registry, serde_json::to_vec(&request).unwrap_or_default()).await?;
         let certificates: NodeCertificates =
             serde_json::from_slice(&reply.certificates).map_err(|_| InquiryError::Unsigned)?;
         let mut own = self.own.lock();
@@ -302,8 +309,8 @@ impl MembershipChecker<'_> {
         // Saving the roots first is crash-safe: after a restart, the gateway finds its own root missing from them and
         // asks again.
         own.data.update_node(|file| file.with_roots(&roots).with_successors(successors))?;
-        live.set_trust(self.bundle(&current, roots)?);
-        Ok(own.install(&current, &certificates)?)
+        live.set_trust(self.trust_bundle(&current, roots)?);
+        Ok(own.install_certificates(&current, &certificates)?)
     }
 }
 

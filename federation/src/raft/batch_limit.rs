@@ -30,7 +30,7 @@ impl BatchLimit {
 
     /// Lowers the limit before `len` entries are sent, because the library cancels a late call. `record_timely_ack`
     /// raises it again.
-    pub(super) fn begin(&mut self, len: usize) {
+    pub(super) fn begin_batch(&mut self, len: usize) {
         self.len_max_on_success = self.len_max.max(len + len / 2);
         if len > BATCH_LEN_MIN {
             self.len_max = BATCH_LEN_MIN.max(len / 2);

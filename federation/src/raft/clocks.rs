@@ -201,7 +201,7 @@ impl Clocks {
     }
 
     /// Returns the current time by a replica's clock, if there is a recent sample.
-    fn time_of(&self, replica: NodeId) -> Option<UnixMillis> {
+    fn replica_time(&self, replica: NodeId) -> Option<UnixMillis> {
         self.others.lock().get(&replica)?.extrapolate_to(Instant::now())
     }
 
@@ -213,12 +213,12 @@ impl Clocks {
         let membership = metrics.membership_config.membership();
         let cluster_of = |id| Some(&membership.get_node(&id)?.0.as_ref()?.cluster);
         let others = membership.voter_ids().filter(|voter| *voter != metrics.id);
-        let others: Vec<_> = others.map(|voter| (cluster_of(voter), self.time_of(voter))).collect();
+        let others: Vec<_> = others.map(|voter| (cluster_of(voter), self.replica_time(voter))).collect();
         let by_voters = compare_with_clusters(own, &cluster_of(metrics.id), &others);
         if leads {
             return by_voters;
         }
-        let leader = metrics.current_leader.filter(|leader| *leader != metrics.id).and_then(|id| self.time_of(id));
+        let leader = metrics.current_leader.filter(|leader| *leader != metrics.id).and_then(|id| self.replica_time(id));
         let in_sync = by_voters == ClockStatus::InSync || leader.is_some_and(|leader| clocks_agree(own, leader));
         if in_sync { ClockStatus::InSync } else { ClockStatus::Open }
     }
@@ -339,6 +339,6 @@ mod tests {
         clocks.record_sample(2, Some(NOW), Some(Duration::from_millis(7)));
         clocks.record_sample(2, Some(NOW), None);
         assert_eq!((clocks.round_trip(1), clocks.round_trip(2)), (None, Some(Duration::from_millis(7))));
-        assert!(clocks.time_of(1).is_some() && clocks.time_of(NODES_MAX as u64 + 1).is_none());
+        assert!(clocks.replica_time(1).is_some() && clocks.replica_time(NODES_MAX as u64 + 1).is_none());
     }
 }

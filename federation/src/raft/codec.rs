@@ -32,7 +32,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, NotUnderstood> {
     let record: T = serde_json::from_slice(bytes)?;
     // Fast path: a record written by the same version encodes to the same bytes.
-    if !round_trips(&record, bytes) {
+    if !reencodes_identically(&record, bytes) {
         let (ours, theirs) = (serde_json::to_value(&record)?, serde_json::from_slice(bytes)?);
         if let Some(path) = first_lost_field(&ours, &theirs) {
             return Err(NotUnderstood::Unknown(path));
@@ -41,7 +41,7 @@ pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, N
     Ok(record)
 }
 
-fn round_trips<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
+fn reencodes_identically<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
     let mut left = ComparingWriter(bytes);
     serde_json::to_writer(&mut left, record).is_ok() && left.0.is_empty()
 }
@@ -82,8 +82,8 @@ fn first_lost_field(ours: &Value, theirs: &Value) -> Option<String> {
     }
 }
 
-fn field_path(name: &str, within: &str) -> String {
-    if within.is_empty() { name.to_owned() } else { format!("{name}.{within}") }
+fn field_path(name: &str, subpath: &str) -> String {
+    if subpath.is_empty() { name.to_owned() } else { format!("{name}.{subpath}") }
 }
 
 fn is_empty(value: &Value) -> bool {

@@ -61,7 +61,7 @@ impl Election {
     /// Runs the election loop until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let (metrics, mut state) = (self.raft.metrics(), self.raft.server_metrics());
-        let mut timer = ElectionTimer::new(self.pace.timing());
+        let mut timer = ElectionTimer::new(self.pace.effective_timing());
         let mut leading: Option<Leading> = None;
         let mut probed = Instant::now();
         let every_round = async {
@@ -71,10 +71,10 @@ impl Election {
                     (metrics.id, voters(&metrics), metrics.state.is_leader())
                 };
                 self.pace.adapt_to(self.round_trips(own, &voters).into_iter().flatten().collect());
-                timer.timing = self.pace.timing();
+                timer.timing = self.pace.effective_timing();
                 if !self.lineage.may_participate() {
                     // Let the others elect a leader that has the committed entries.
-                    self.set_heartbeats(false);
+                    self.set_heartbeats_enabled(false);
                 } else if leads {
                     let now = Instant::now();
                     let leading = leading.get_or_insert(Leading {
@@ -86,7 +86,7 @@ impl Election {
                     self.tick_as_leader(leading, own, &voters).await;
                 } else {
                     leading = None;
-                    self.set_heartbeats(true);
+                    self.set_heartbeats_enabled(true);
                     if voters.contains(&own) {
                         self.tick_as_follower(&mut timer, &mut probed, own, &voters).await;
                     } else {
@@ -100,7 +100,7 @@ impl Election {
         };
         shutdown.run_until_cancelled(async { tokio::join!(every_round, self.send_heartbeats()) }).await;
         // Stop heartbeats, so that no follower waits for a leader that is shutting down.
-        self.set_heartbeats(false);
+        self.set_heartbeats_enabled(false);
     }
 
     async fn tick_as_leader(&self, leading: &mut Leading, own: NodeId, voters: &BTreeSet<NodeId>) {
@@ -117,7 +117,7 @@ impl Election {
         }
         match leading.silent_since {
             None => self.check_answers(leading, voters),
-            Some(since) if since.elapsed() >= self.pace.timing().heartbeat => {
+            Some(since) if since.elapsed() >= self.pace.effective_timing().heartbeat => {
                 // A silent leader counts as gone and votes for others, but it may be the only voter that has all
                 // entries.
                 let wanted = self.would_be_elected(own, voters).await;
@@ -130,7 +130,7 @@ impl Election {
         if sends_heartbeats {
             self.record_contact();
         }
-        self.set_heartbeats(sends_heartbeats);
+        self.set_heartbeats_enabled(sends_heartbeats);
         if leading.probed.elapsed() >= PROBE_INTERVAL {
             leading.probed = Instant::now();
             self.measure_round_trips(own, voters).await;
@@ -143,7 +143,7 @@ impl Election {
     /// Suspends heartbeats when no quorum answers.
     fn check_answers(&self, leading: &mut Leading, voters: &BTreeSet<NodeId>) {
         let unanswered = self.quorum.time_unacknowledged().min(leading.since.elapsed());
-        if voters.len() > 1 && unanswered > self.pace.timing().election_max {
+        if voters.len() > 1 && unanswered > self.pace.effective_timing().election_max {
             tracing::warn!(
                 "no quorum answers this gateway, which leads the registry: it falls silent, so that the others elect another"
             );

@@ -145,7 +145,7 @@ impl Leadership {
 
     /// Asks the witnesses and caches the majority's answer.
     async fn verify_with_witnesses(self, name: String, node: NodeId, witnesses: Witnesses, is_trusted: bool) {
-        let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.local_mark() };
+        let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.local_lineage_mark() };
         let votes = match self.poll_witnesses(&witnesses.voters, &claim).await {
             Some(votes) => votes,
             None => self.poll_witnesses(&witnesses.others, &claim).await.unwrap_or(is_trusted),
@@ -163,7 +163,7 @@ impl Leadership {
     /// `None` if none responds.
     async fn poll_witnesses(&self, witnesses: &[PeerAddress], claim: &Claim) -> Option<bool> {
         let mut answers: FuturesUnordered<_> =
-            by_cluster(witnesses).map(|siblings| self.ask_cluster(siblings, claim)).collect();
+            group_by_cluster(witnesses).map(|siblings| self.ask_cluster(siblings, claim)).collect();
         let (mut confirmed, mut denied) = (0, 0);
         while let Some(answer) = answers.next().await {
             match answer {
@@ -212,7 +212,7 @@ impl Witnesses {
     }
 }
 
-fn by_cluster(gateways: &[PeerAddress]) -> impl Iterator<Item = Vec<&PeerAddress>> {
+fn group_by_cluster(gateways: &[PeerAddress]) -> impl Iterator<Item = Vec<&PeerAddress>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
     gateways.iter().for_each(|gateway| clusters.entry(&gateway.cluster).or_default().push(gateway));
     clusters.into_values()

@@ -66,8 +66,10 @@ impl LearnerThrottle {
             }
             Some((LastAppend::Unanswered, _)) if open.is_none() => AppendDecision::Deferred,
             _ => {
-                self.last =
-                    Some((LastAppend::Unanswered, Instant::now() + self.backoff.next_pause().min(RETRY_PAUSE_MAX)));
+                self.last = Some((
+                    LastAppend::Unanswered,
+                    Instant::now() + self.backoff.next_retry_delay().min(RETRY_PAUSE_MAX),
+                ));
                 AppendDecision::Send
             }
         }

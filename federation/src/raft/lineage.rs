@@ -52,7 +52,7 @@ pub struct BootstrapTrust {
 
 impl BootstrapTrust {
     /// Extracts the metadata from `registry`. Returns `None` while the registry is empty.
-    pub(crate) fn of(registry: &Registry) -> Option<Self> {
+    pub(crate) fn from_registry(registry: &Registry) -> Option<Self> {
         let clusters = registry.nodes().values().map(|node| &node.cluster);
         let untrusted = clusters.filter(|cluster| registry.is_untrusted(cluster)).cloned().collect();
         Some(Self { founded_at: Some(registry.founded_at()?), untrusted, is_founder: false })
@@ -99,7 +99,7 @@ impl LineageCheck {
     }
 
     /// The lineage that outgoing messages carry.
-    pub(crate) fn local_mark(&self) -> Vec<u8> {
+    pub(crate) fn local_lineage_mark(&self) -> Vec<u8> {
         let registry = self.registry.borrow().clone();
         lineage_mark(&registry).0
     }
@@ -156,7 +156,7 @@ impl LineageCheck {
         } else if is_same_lineage(&registry, theirs) {
             return Ok(());
         } else {
-            two_registries(
+            describe_lineage_mismatch(
                 GatewayLineage { gateway: own_name, lineage: &lineage_mark(&registry).0 },
                 GatewayLineage { gateway: &peer, lineage: theirs },
             )
@@ -196,13 +196,13 @@ impl LineageCheck {
     }
 
     /// Returns the reason why this replica does not switch to the competing registry, if any.
-    pub(crate) fn conflict(&self) -> Option<String> {
+    pub(crate) fn conflict_reason(&self) -> Option<String> {
         self.lock_competing_registry().as_ref()?.conflict.clone()
     }
 
     /// Records why this replica does not switch to the competing registry, and logs the reason if it changed.
     pub(crate) fn record_conflict(&self, conflict: String) {
-        if self.conflict().as_ref() != Some(&conflict) {
+        if self.conflict_reason().as_ref() != Some(&conflict) {
             tracing::error!("{conflict}");
         }
         *self.lock_competing_registry() =
@@ -228,7 +228,7 @@ impl LineageCheck {
     /// Current replication problems, each with its remedy.
     pub(crate) fn problems(&self) -> Vec<String> {
         let rolled_back = self.rolled_back.is_cancelled().then(|| self.rollback_message());
-        rolled_back.into_iter().chain(self.conflict()).chain(self.problems.current()).collect()
+        rolled_back.into_iter().chain(self.conflict_reason()).chain(self.problems.current()).collect()
     }
 
     /// The message that explains a rollback and its remedy to an operator.
@@ -262,7 +262,7 @@ struct GatewayLineage<'a> {
 
 /// Returns a message that says which of two gateways has the outdated registry. Each argument is a gateway's name and
 /// its lineage mark.
-fn two_registries(one: GatewayLineage<'_>, other: GatewayLineage<'_>) -> String {
+fn describe_lineage_mismatch(one: GatewayLineage<'_>, other: GatewayLineage<'_>) -> String {
     let (GatewayLineage { gateway: one, lineage: ours }, GatewayLineage { gateway: other, lineage: theirs }) =
         (one, other);
     let (outdated, restored) = match (ours, theirs) {
@@ -315,10 +315,10 @@ mod tests {
             GatewayLineage { gateway: "us-east/gw-1", lineage: &[] },
             GatewayLineage { gateway: "us-west/gw-1", lineage: &[7; 32] },
         );
-        let text = two_registries(old, new);
+        let text = describe_lineage_mismatch(old, new);
         assert!(text.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{text}");
-        assert_eq!(two_registries(new, old), text, "both sides say the same");
-        let later = two_registries(GatewayLineage { gateway: "us-east/gw-1", lineage: &[8; 32] }, new);
+        assert_eq!(describe_lineage_mismatch(new, old), text, "both sides say the same");
+        let later = describe_lineage_mismatch(GatewayLineage { gateway: "us-east/gw-1", lineage: &[8; 32] }, new);
         assert!(later.contains("whose registry was restored first"), "{later}");
     }
 

@@ -118,8 +118,8 @@ impl MembershipView {
             own: metrics.id,
             has_lagging_replica: ids().any(lags),
             unchanged_for,
-            stopping: resignations.gateways(Resignation::Stopping),
-            departing: resignations.gateways(Resignation::Departing),
+            stopping: resignations.resigned_gateways(Resignation::Stopping),
+            departing: resignations.resigned_gateways(Resignation::Departing),
             joint: membership.get_joint_config().len() > 1,
             silent: ids().filter(silent).collect(),
             answering: ids()
@@ -161,7 +161,7 @@ struct VoterEligibility<'a> {
 }
 
 impl<'a> VoterEligibility<'a> {
-    fn of(registry: &'a Registry, view: &MembershipView, protocols: &Protocols, voters_max: usize) -> Self {
+    fn from_registry(registry: &'a Registry, view: &MembershipView, protocols: &Protocols, voters_max: usize) -> Self {
         let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.is_older_than(*id, ROLES));
         let (mut clusters, mut required_clusters) = (registry.clusters(), BTreeSet::new());
         let allows_siblings = if registry.roles().is_some() {
@@ -251,13 +251,13 @@ fn next_step(
 /// Returns the desired voter set. Empty if the current voters must stay.
 fn wanted_voters(
     mut candidates: BTreeMap<NodeId, VoterCandidate>,
-    electorate: &VoterEligibility<'_>,
+    eligibility: &VoterEligibility<'_>,
     view: &MembershipView,
 ) -> BTreeSet<NodeId> {
     let has_candidate = |cluster: &&ClusterName| {
         candidates.values().any(|one| one.cluster == **cluster && (one.is_voter || one.eligible))
     };
-    if view.departing.is_empty() && !electorate.required_clusters.iter().all(has_candidate) {
+    if view.departing.is_empty() && !eligibility.required_clusters.iter().all(has_candidate) {
         return BTreeSet::new();
     }
     let stays = |id: &NodeId| view.answering.contains(id) && !view.stopping.contains(id);
@@ -277,8 +277,8 @@ fn wanted_voters(
     if takes_quorum || !view.departing.is_empty() {
         candidates.retain(|id, _| stays(id));
     }
-    let named = electorate.keepers.and_then(|trusted| trusted_voters(&candidates, trusted, view, electorate.limits));
-    let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, electorate.limits));
+    let named = eligibility.keepers.and_then(|trusted| trusted_voters(&candidates, trusted, view, eligibility.limits));
+    let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, eligibility.limits));
     // Require a responsive majority of the new voters, or joint consensus could be neither completed nor undone.
     if is_majority(&wanted, |id| view.answering.contains(id)) { wanted } else { BTreeSet::new() }
 }
@@ -372,7 +372,7 @@ pub(crate) async fn reconcile_membership(
                     }
                     next_step(
                         &members(),
-                        &VoterEligibility::of(&registry, &view, &local.protocols, voting.voters_max),
+                        &VoterEligibility::from_registry(&registry, &view, &local.protocols, voting.voters_max),
                         &view,
                     )
                 },

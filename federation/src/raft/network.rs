@@ -191,7 +191,9 @@ impl ReplicaClient {
         if let (Some(theirs), Some(ours)) = (answer.vote(), rpc.vote()) {
             check_term(theirs.leader_id().term, ours.leader_id().term).map_err(RaftRpcError::Refused)?;
             if theirs > ours && self.is_untrusted() {
-                return Err(RaftRpcError::Answer("an untrusted gateway claims that there is a newer leader".to_owned()));
+                return Err(RaftRpcError::Answer(
+                    "an untrusted gateway claims that there is a newer leader".to_owned(),
+                ));
             }
         }
         Ok((answer, reply.quiet_for_ms > 0))
@@ -255,7 +257,7 @@ impl ReplicaClient {
             format: protocols.protocol_for(self.id),
             body,
             quorum_age_ms: quorum.age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            lineage: lineage.local_mark(),
+            lineage: lineage.local_lineage_mark(),
             clock_ms: Some(clocks.local_time().0),
             spoken: Some(Spoken::supported().to_wire()),
             acknowledged,
@@ -270,7 +272,7 @@ impl ReplicaClient {
         match status.code() {
             // The peer has an incompatible version or a different registry, so an operator has to act.
             Code::FailedPrecondition => {
-                self.network.protocols.forget_range(replica);
+                self.network.protocols.forget_version_range(replica);
                 self.peer_state.set_refuses(true);
                 let why = if self.is_untrusted() { "see `isthmus problem list` there" } else { status.message() };
                 self.network.problems.record(MessageDirection::Outgoing, &peer, why);
@@ -310,7 +312,7 @@ impl ReplicaClient {
                     return Ok(vote);
                 }
                 Ok(ChunkResponse::Next(next)) => {
-                    transfer.go_on(next).map_err(|error| RaftRpcError::Answer(error.to_string()))?
+                    transfer.resume_at(next).map_err(|error| RaftRpcError::Answer(error.to_string()))?
                 }
                 Err(failure) => {
                     tokio::time::sleep(BROKEN_PAUSE).await;
@@ -396,7 +398,8 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
             return Err(Unreachable::new(&std::io::Error::other("this leader has suspended its heartbeats")).into());
         }
         let is_learner = self.network.is_learner(self.id);
-        let has_quorum = self.network.quorum.age().is_some_and(|age| age <= self.network.pace.timing().election_min);
+        let has_quorum =
+            self.network.quorum.age().is_some_and(|age| age <= self.network.pace.effective_timing().election_min);
         match self
             .throttle
             .as_mut()
@@ -419,8 +422,8 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
         let len_max = self.peer_state.batch_limit().len_max();
         let is_cut = rpc.entries.len() > len_max;
         rpc.entries.truncate(len_max);
-        self.peer_state.batch_limit().begin(rpc.entries.len());
-        let (sent, in_time) = (Instant::now(), self.network.pace.configured().heartbeat + self.round_trip());
+        self.peer_state.batch_limit().begin_batch(rpc.entries.len());
+        let (sent, in_time) = (Instant::now(), self.network.pace.configured_timing().heartbeat + self.round_trip());
         let answer = self.call(RaftRpc::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
         if sent.elapsed() <= in_time {
             self.peer_state.batch_limit().record_timely_ack();

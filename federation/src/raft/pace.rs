@@ -24,7 +24,7 @@ impl AdaptiveTiming {
     }
 
     /// The timeouts for a fast network.
-    pub(crate) fn configured(&self) -> Timing {
+    pub(crate) fn configured_timing(&self) -> Timing {
         self.configured
     }
 
@@ -39,7 +39,7 @@ impl AdaptiveTiming {
 
     /// Returns the timeouts scaled for the current round trips. An election takes two round trips, for pre-vote and
     /// vote. The election timeout's range widens by the same amount, or candidates would preempt each other.
-    pub(crate) fn timing(&self) -> Timing {
+    pub(crate) fn effective_timing(&self) -> Timing {
         let excess = *self.excess.lock();
         let Timing { heartbeat, election_min, election_max } = self.configured;
         Timing {
@@ -59,7 +59,7 @@ mod tests {
         let pace = AdaptiveTiming::new(Timing::default());
         let at = |millis| {
             pace.adapt_to([0, millis, 60_000, 0].map(Duration::from_millis).into());
-            let Timing { heartbeat, election_min, election_max } = pace.timing();
+            let Timing { heartbeat, election_min, election_max } = pace.effective_timing();
             [heartbeat, election_min, election_max].map(|timeout| timeout.as_millis())
         };
         assert_eq!(at(600), [1_200, 2_200, 4_400]);

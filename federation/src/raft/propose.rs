@@ -125,7 +125,7 @@ impl Proposer {
         // administrator, and is refused for other clusters.
         let command = Command::SetAdministrator { cluster: self.cluster.clone(), administrator: true };
         let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, &[])).await;
-        matches!(attempt, Ok(ProposeOutcome::Settled(_, index @ 1..)) if self.catch_up(index).await)
+        matches!(attempt, Ok(ProposeOutcome::Settled(_, index @ 1..)) if self.wait_until_applied(index).await)
     }
 
     async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> ProposeOutcome {
@@ -134,7 +134,7 @@ impl Proposer {
             ProposeOutcome::Elsewhere(Some(leader)) => {
                 let attempt = self.forward(leader, command, signature, token_secret).await;
                 if let ProposeOutcome::Settled(_, index) = &attempt {
-                    self.catch_up(*index).await;
+                    self.wait_until_applied(*index).await;
                 }
                 attempt
             }
@@ -144,7 +144,7 @@ impl Proposer {
 
     /// Waits for the local replica to apply the entry at `index`. A timeout is not an error, because the entry is
     /// committed.
-    async fn catch_up(&self, index: u64) -> bool {
+    async fn wait_until_applied(&self, index: u64) -> bool {
         let applied =
             self.local.raft.wait(Some(CATCH_UP_MAX)).applied_index_at_least(Some(index), "the own write").await;
         applied
@@ -239,7 +239,8 @@ impl Local {
         let signature = signature.filter(|_| registry.requires_signatures());
         let entry = RegistryEntry { origin, at, command, signature };
         // Refuse a badly signed entry before appending it, so that such entries cannot fill the log.
-        let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
+        let signed =
+            signature::verify_signature(&registry, &entry).and_then(|()| registry.check_signer_and_replay(&entry));
         if let Err(refusal) = signed
             .and_then(|()| self.check_redemption(&registry, &entry, metrics.id))
             .and_then(|()| self.check_readmission_window(&registry, &entry))
@@ -368,8 +369,7 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
 #[tonic::async_trait]
 impl registry_server::Registry for RegistryService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        let (origin, proof) =
-            (caller::calling_gateway(&request)?.cluster().clone(), caller::connection_proof(&request));
+        let (origin, proof) = (caller::calling_gateway(&request)?.cluster().clone(), caller::caller_state(&request));
         let ProposeRequest { command, token_secret, signature } = request.into_inner();
         let command: Command = codec::read(&command)
             .map_err(|error| Status::failed_precondition(format!("the command, to the registry's leader: {error}")))?;

@@ -11,7 +11,7 @@
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
 //!
-//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`introduced_in`]) is written
+//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`]) is written
 //! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
 //! ([`crate::raft::codec`]).
 
@@ -92,7 +92,7 @@ impl Spoken {
     }
 
     /// Returns the latest protocol version that both sides support, if any.
-    pub(crate) fn latest_common(&self, other: &Self) -> Option<u32> {
+    pub(crate) fn latest_common_version(&self, other: &Self) -> Option<u32> {
         let common = self.latest.min(other.latest);
         (common >= self.earliest.max(other.earliest)).then_some(common)
     }
@@ -117,7 +117,7 @@ pub(crate) struct Incompatible(String);
 
 /// The protocol for messages between `own` and the gateway called `peer`.
 pub(crate) fn negotiate(own: &Spoken, own_name: &str, theirs: &Spoken, peer: &str) -> Result<u32, Incompatible> {
-    own.latest_common(theirs).ok_or_else(|| {
+    own.latest_common_version(theirs).ok_or_else(|| {
         let outdated = if own.latest < theirs.latest { own_name } else { peer };
         Incompatible(format!("{own_name} {own}, {peer} {theirs}: upgrade {outdated}"))
     })
@@ -140,7 +140,7 @@ impl From<Incompatible> for Status {
 
 /// The protocol that introduced a kind of command. A new kind, or a field that changes the effect of a known kind, gets
 /// the next protocol.
-fn introduced_in(command: &Command) -> u32 {
+fn required_protocol(command: &Command) -> u32 {
     match command {
         Command::SetTerms { .. }
         | Command::SkipGuests { .. }
@@ -205,7 +205,7 @@ pub fn in_use(registry: &Registry) -> u32 {
     if registry.nodes().values().any(|node| !node.advertised.is_empty()) {
         return ADDRESS_LISTS;
     }
-    if !registry.evacuated().is_empty()
+    if !registry.evacuated_clusters().is_empty()
         || registry.audit().iter().any(|record| matches!(record.event, AuditEvent::Evacuated { .. }))
         || registry.exports().uses_steering()
     {
@@ -309,14 +309,14 @@ impl Protocols {
 
     /// Forgets the range of a replica that refused a message, because its version may have changed. The next message
     /// uses the earliest protocol, and the response advertises the range again.
-    pub(crate) fn forget_range(&self, replica: NodeId) {
+    pub(crate) fn forget_version_range(&self, replica: NodeId) {
         self.reported.lock().remove(&replica);
     }
 
     /// Records that a replica requested readmission, which implies protocol 6. Without a valid certificate, it cannot
     /// report its version.
     pub(crate) fn record_readmission(&self, replica: NodeId) {
-        self.forget_range(replica);
+        self.forget_version_range(replica);
         self.last_known.record(replica, self.last_known.version_of(replica).max(TERMS));
     }
 
@@ -325,7 +325,7 @@ impl Protocols {
         self.reported
             .lock()
             .get(&replica)
-            .and_then(|spoken| Spoken::supported().latest_common(spoken))
+            .and_then(|spoken| Spoken::supported().latest_common_version(spoken))
             .unwrap_or(EARLIEST)
     }
 
@@ -344,7 +344,7 @@ impl Protocols {
         own: NodeId,
         replicas: &Membership<NodeId, RaftPeer>,
     ) -> Result<(), Unsupported> {
-        let needed = introduced_in(command);
+        let needed = required_protocol(command);
         let registry = self.registry();
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
@@ -403,7 +403,7 @@ mod tests {
         for (theirs, common) in
             [((2, 3), Some(3)), ((3, 3), Some(3)), ((3, 4), Some(4)), ((4, 5), Some(4)), ((1, 9), Some(4))]
         {
-            assert_eq!(own.latest_common(&spoken(theirs.0, theirs.1)), common, "{theirs:?}");
+            assert_eq!(own.latest_common_version(&spoken(theirs.0, theirs.1)), common, "{theirs:?}");
         }
         let old = negotiate(&own, "us-east/gw-1", &spoken(2, 2), "us-west/gw-1").expect_err("too old");
         let expected = "us-east/gw-1 (isthmus 9.9.9) speaks protocols 3 to 4, us-west/gw-1 (isthmus 9.9.9) speaks protocol 2: \
@@ -411,12 +411,12 @@ mod tests {
         assert_eq!(old.to_string(), expected);
         let new = negotiate(&own, "us-east/gw-1", &spoken(5, 6), "us-west/gw-1").expect_err("too new");
         assert!(new.to_string().ends_with("speaks protocols 5 to 6: upgrade us-east/gw-1"), "{new}");
-        assert_eq!(own.latest_common(&spoken(4, 3)), None, "a range that is none");
+        assert_eq!(own.latest_common_version(&spoken(4, 3)), None, "a range that is none");
     }
 
     #[test]
     fn missing_protocol_range_is_incompatible_and_long_version_is_truncated() {
-        assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(None)), None);
+        assert_eq!(Spoken::supported().latest_common_version(&Spoken::from_wire(None)), None);
         let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::supported().to_wire() };
         assert_eq!(Spoken::from_wire(Some(long)).software.len(), SOFTWARE_LEN_MAX);
     }
@@ -439,7 +439,7 @@ mod tests {
         protocols.record_range(3, spoken(EARLIEST, next));
         assert_eq!(refused(next), None);
         assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));
-        protocols.forget_range(3);
+        protocols.forget_version_range(3);
         assert_eq!(refused(next), None, "it spoke the protocol when it was last heard");
     }
 }

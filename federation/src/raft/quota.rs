@@ -94,7 +94,7 @@ fn check_quotas(registry: &Registry, origin: &ClusterName, command: &Command) ->
             }
             let exports = registry.exports();
             let known = exports.of_cluster(origin).and_then(|offered| offered.get(service));
-            let (before, size) = (known.map_or(0, |known| known.export.size()), export.size());
+            let (before, size) = (known.map_or(0, |known| known.export.estimated_size()), export.estimated_size());
             // An export that does not grow is always accepted.
             if size > before && exports.size_of(origin) - before + size > EXPORT_BYTES_PER_CLUSTER_MAX {
                 return limit("bytes of exports of one cluster", EXPORT_BYTES_PER_CLUSTER_MAX);

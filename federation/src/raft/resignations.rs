@@ -32,7 +32,7 @@ impl Resignations {
         all.insert((why, node), Instant::now());
     }
 
-    pub(crate) fn gateways(&self, why: Resignation) -> BTreeSet<NodeId> {
+    pub(crate) fn resigned_gateways(&self, why: Resignation) -> BTreeSet<NodeId> {
         let all = self.0.lock();
         all.iter()
             .filter(|((known, _), at)| *known == why && at.elapsed() < RESIGNATION_TTL)

@@ -150,13 +150,14 @@ impl RaftService {
     }
 
     /// Returns the protocol version for the response.
-    fn negotiate_protocol(&self, spoken: &Spoken, format: u32, caller: &GatewayCaller) -> Result<u32, Status> {
+    fn negotiate_protocol(&self, peer_versions: &Spoken, format: u32, caller: &GatewayCaller) -> Result<u32, Status> {
         let metrics = self.raft.metrics().borrow().clone();
         let own_name = peer_name(metrics.id, metrics.membership_config.membership().get_node(&metrics.id));
-        let common =
-            protocol::negotiate(&Spoken::supported(), &own_name, spoken, &caller.name()).inspect_err(|apart| {
+        let common = protocol::negotiate(&Spoken::supported(), &own_name, peer_versions, &caller.name()).inspect_err(
+            |apart| {
                 self.problems.record(MessageDirection::Incoming, &caller.name(), &apart.to_string());
-            })?;
+            },
+        )?;
         if (protocol::OPENING..=LATEST).contains(&format) {
             return Ok(common);
         }
@@ -171,7 +172,7 @@ impl RaftService {
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let caller = caller::calling_gateway(&request)?;
-        let (quiet_for_ms, connection) = (request.get_ref().quiet_for_ms, caller::connection_proof(&request));
+        let (quiet_for_ms, connection) = (request.get_ref().quiet_for_ms, caller::caller_state(&request));
         let received: ReceivedMessage<IncomingAppend> = self.decode_checked(&caller, request.into_inner())?;
         self.check_rollback(&caller, &received).await?;
         let answer = self.raft.append_entries(received.message).await;

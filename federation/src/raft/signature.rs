@@ -88,7 +88,7 @@ pub(crate) fn verify_readmission(request: &Readmission) -> Result<(), Refusal> {
 }
 
 /// Applies an entry, if its signature is genuine.
-pub(crate) fn apply(registry: &mut Registry, entry: &RegistryEntry) -> Result<Outcome, Refusal> {
+pub(crate) fn verify_and_apply(registry: &mut Registry, entry: &RegistryEntry) -> Result<Outcome, Refusal> {
     verify_signature(registry, entry)?;
     registry.apply(entry)
 }

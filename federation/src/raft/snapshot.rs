@@ -17,4 +17,4 @@ mod verification;
 pub(crate) use partial::SNAPSHOT_LEN_MAX;
 pub(crate) use receive::Receiver;
 pub(crate) use send::{Transfer, TransferLimits};
-pub(crate) use verification::{SnapshotVerifier, build};
+pub(crate) use verification::{SnapshotVerifier, build_due_snapshots};

@@ -76,7 +76,7 @@ pub struct RegistryStatus {
 impl RegistryStatus {
     /// The part of the status that a `View` carries.
     #[must_use]
-    pub fn agreement(&self, registry: &Registry) -> ReplicaFreshness {
+    pub fn freshness(&self, registry: &Registry) -> ReplicaFreshness {
         let leader = self.leader.and_then(|leader| registry.nodes().get(&leader));
         ReplicaFreshness { leader: leader.map(|node| node.cluster.clone()), stale_since: self.stale_since }
     }
@@ -157,7 +157,7 @@ pub(crate) async fn publish_status(
             }
             status(
                 &metrics,
-                stale_since(quorum.time_unacknowledged(), pace.timing().election_max, now),
+                stale_since(quorum.time_unacknowledged(), pace.effective_timing().election_max, now),
                 lineage.problems(),
             )
         };

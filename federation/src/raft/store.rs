@@ -157,7 +157,7 @@ fn open_file(path: &Path, disk: &Disk) -> Result<File, OpenError> {
         None => {}
         Some(found) => return Err(OpenError::OtherFormat { path: shown, found }),
     }
-    let reverted = snapshot::last_covered(&file).and_then(|last| log::revert_unfinished_purge(&file, last));
+    let reverted = snapshot::last_included_log_id(&file).and_then(|last| log::revert_unfinished_purge(&file, last));
     reverted.map_err(|failure| OpenError::from_read(path, failure))?;
     Ok(file)
 }
@@ -246,7 +246,13 @@ pub enum SeedError {
 ///
 /// # Errors
 /// [`SeedError`].
-pub fn seed(path: &Path, id: Digest, node: NodeId, peer: RaftPeer, registry: &Registry) -> Result<(), SeedError> {
+pub fn seed_from_registry(
+    path: &Path,
+    id: Digest,
+    node: NodeId,
+    peer: RaftPeer,
+    registry: &Registry,
+) -> Result<(), SeedError> {
     let first = LogId::new(CommittedLeaderId::new(0, 0), 0);
     let membership = Membership::new(vec![[node].into()], BTreeMap::from([(node, peer)]));
     let meta = SnapshotMeta {
@@ -254,11 +260,11 @@ pub fn seed(path: &Path, id: Digest, node: NodeId, peer: RaftPeer, registry: &Re
         last_membership: StoredMembership::new(Some(first), membership),
         snapshot_id: "restored".to_owned(),
     };
-    seed_image(path, id, &SnapshotImage { meta, registry: Arc::new(registry.clone()) })
+    seed_from_snapshot(path, id, &SnapshotImage { meta, registry: Arc::new(registry.clone()) })
 }
 
-/// Like [`seed`], for a replica that starts from any snapshot.
-pub(crate) fn seed_image(path: &Path, id: Digest, image: &SnapshotImage) -> Result<(), SeedError> {
+/// Like [`seed_from_registry`], for a replica that starts from any snapshot.
+pub(crate) fn seed_from_snapshot(path: &Path, id: Digest, image: &SnapshotImage) -> Result<(), SeedError> {
     let draft = path.with_extension("redb.seed");
     let write = |reason: String| SeedError::Write { path: draft.display().to_string(), reason };
     match fs::remove_file(&draft) {

@@ -84,7 +84,7 @@ impl Encoded {
     }
 
     /// Decodes the snapshot, if this version understands all of it.
-    pub(crate) fn read(&self) -> Result<SnapshotImage, NotUnderstood> {
+    pub(crate) fn decode_image(&self) -> Result<SnapshotImage, NotUnderstood> {
         codec::read(&self.bytes)
     }
 }

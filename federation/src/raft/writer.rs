@@ -108,7 +108,7 @@ struct WriteQueues {
 }
 
 impl WriteQueues {
-    async fn next(&mut self) -> Option<QueuedWrite> {
+    async fn next_write(&mut self) -> Option<QueuedWrite> {
         tokio::select! {
             biased;
             Some(urgent) = self.urgent.recv() => Some(urgent),
@@ -116,7 +116,7 @@ impl WriteQueues {
         }
     }
 
-    fn next_now(&mut self) -> Option<QueuedWrite> {
+    fn try_next_write(&mut self) -> Option<QueuedWrite> {
         self.urgent.try_recv().or_else(|_| self.others.try_recv()).ok()
     }
 }
@@ -124,7 +124,7 @@ impl WriteQueues {
 async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueues) {
     let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
     loop {
-        let Some(first) = queue.next().await else { return };
+        let Some(first) = queue.next_write().await else { return };
         // The semaphore is never closed.
         let Ok(place) = under_way.clone().acquire_owned().await else { return };
         let batch = collect_batch(first, &mut queue);
@@ -144,7 +144,7 @@ async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueue
                     let written = tokio::select! {
                         biased;
                         written = written => written.map_err(|_| "the replica stopped"),
-                        () = leadership_lost(term, leadership) => Err("this gateway lost the leadership of the registry"),
+                        () = wait_for_leadership_loss(term, leadership) => Err("this gateway lost the leadership of the registry"),
                     };
                     drop(place);
                     match written {
@@ -160,7 +160,10 @@ async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueue
 
 /// Returns when this replica stops leading in `term`. openraft 0.9 never answers a pending write whose log index is then covered by
 /// another leader's snapshot (databendlabs/openraft#1761).
-async fn leadership_lost(term: LeaderId<NodeId>, mut leadership: watch::Receiver<RaftServerMetrics<NodeId, RaftPeer>>) {
+async fn wait_for_leadership_loss(
+    term: LeaderId<NodeId>,
+    mut leadership: watch::Receiver<RaftServerMetrics<NodeId, RaftPeer>>,
+) {
     // The channel closes when the library stops.
     let _ = leadership.wait_for(|now| now.vote.leader_id != term || !now.state.is_leader()).await;
 }
@@ -171,18 +174,18 @@ fn collect_batch(first: QueuedWrite, queue: &mut WriteQueues) -> Vec<QueuedWrite
     let (mut next, mut len) = (Some(first), 0);
     while let Some(waiting) = next.take() {
         if !waiting.answer.is_closed() {
-            len += written_len(&waiting.entry);
+            len += serialized_len(&waiting.entry);
             batch.push(waiting);
         }
         if batch.len() < BATCH_MAX && len < BATCH_LEN_MAX {
-            next = queue.next_now();
+            next = queue.try_next_write();
         }
     }
     batch
 }
 
 /// The serialized size of an entry, in bytes.
-fn written_len(entry: &RegistryEntry) -> usize {
+fn serialized_len(entry: &RegistryEntry) -> usize {
     struct Count(usize);
     impl std::io::Write for Count {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -202,24 +205,26 @@ fn written_len(entry: &RegistryEntry) -> usize {
 
 type RaftWriteResult = Result<ClientWriteResponse<RegistryRaft>, ClientWriteError<NodeId, RaftPeer>>;
 
-fn send_replies(written: RaftWriteResult, answers: Vec<oneshot::Sender<WriteOutcome>>) {
+fn send_replies(written: RaftWriteResult, reply_senders: Vec<oneshot::Sender<WriteOutcome>>) {
     match written {
-        Ok(ClientWriteResponse { data: Applied::Each(results), log_id, .. }) if results.len() == answers.len() => {
-            for (result, answer) in results.into_iter().zip(answers) {
+        Ok(ClientWriteResponse { data: Applied::Each(results), log_id, .. })
+            if results.len() == reply_senders.len() =>
+        {
+            for (result, answer) in results.into_iter().zip(reply_senders) {
                 // A caller that stopped waiting does not need the result.
                 let _ = answer.send(WriteOutcome::Settled(result, log_id.index));
             }
         }
-        Ok(_) => reply_all(answers, || WriteOutcome::Unclear("the entry was not applied".to_owned())),
+        Ok(_) => reply_all(reply_senders, || WriteOutcome::Unclear("the entry was not applied".to_owned())),
         Err(ClientWriteError::ForwardToLeader(forward)) => {
-            reply_all(answers, || WriteOutcome::Elsewhere(forward.leader_id))
+            reply_all(reply_senders, || WriteOutcome::Elsewhere(forward.leader_id))
         }
-        Err(error) => reply_all(answers, || WriteOutcome::Unclear(error.to_string())),
+        Err(error) => reply_all(reply_senders, || WriteOutcome::Unclear(error.to_string())),
     }
 }
 
-fn reply_all(answers: Vec<oneshot::Sender<WriteOutcome>>, what: impl Fn() -> WriteOutcome) {
-    for answer in answers {
-        let _ = answer.send(what());
+fn reply_all(reply_senders: Vec<oneshot::Sender<WriteOutcome>>, make_outcome: impl Fn() -> WriteOutcome) {
+    for answer in reply_senders {
+        let _ = answer.send(make_outcome());
     }
 }

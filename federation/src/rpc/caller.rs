@@ -109,7 +109,7 @@ impl GatewayCaller {
 pub fn calling_gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status> {
     let verified = verified_peer(request)?;
     if verified.id().is_gateway() {
-        connection_proof(request).record_authorized();
+        caller_state(request).record_authorized();
         Ok(GatewayCaller(verified))
     } else {
         Err(Status::permission_denied(format!("{} is not a gateway", verified.id())))
@@ -136,7 +136,7 @@ pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
 /// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
 /// because the end of such a connection is always noticed.
 #[must_use]
-pub fn connection_proof<T>(request: &Request<T>) -> CallerState {
+pub fn caller_state<T>(request: &Request<T>) -> CallerState {
     request.extensions().get::<RpcCaller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
         let proof = CallerState::default();
         proof.note_close();

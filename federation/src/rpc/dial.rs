@@ -186,13 +186,13 @@ impl Dialer {
         let endpoint = keep_alive_endpoint().initial_stream_window_size(GATEWAY_WINDOW);
         let endpoint = endpoint.initial_connection_window_size(GATEWAY_WINDOW);
         let monitor = Monitor::for_dedicated_channel(self.link(peer).round_trip());
-        self.connector.open(&endpoint, peer, monitor, self.route_of(peer).subscribe())
+        self.connector.open_channel(&endpoint, peer, monitor, self.route_of(peer).subscribe())
     }
 
     fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<DialRoute>>) -> PeerLink {
         let (seed, connector, peer) = (score(self.connector.identity.id(), peer), self.connector.clone(), peer.clone());
         PeerLink::new(seed, move |monitor| {
-            connector.open(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
+            connector.open_channel(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
         })
     }
 
@@ -207,7 +207,7 @@ impl Dialer {
 }
 
 impl ChannelConnector {
-    fn open(
+    fn open_channel(
         &self,
         endpoint: &Endpoint,
         peer: &PeerAddress,
@@ -228,13 +228,13 @@ impl ChannelConnector {
             let (shared, named) = (shared.clone(), named.clone());
             async move {
                 if !shares_address.load(Ordering::Relaxed) {
-                    let opened = opener.open(shared).await;
+                    let opened = opener.open_connection(shared).await;
                     let verdict = opened.as_ref().err().and_then(|error| VerifyError::find_in(error));
                     if !matches!(verdict, Some(VerifyError::Unexpected(_))) {
                         return opened;
                     }
                 }
-                let opened = opener.open(named).await;
+                let opened = opener.open_connection(named).await;
                 shares_address.store(opened.is_ok(), Ordering::Relaxed);
                 opened
             }
@@ -255,7 +255,7 @@ pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tl
     });
     lazy_channel(&keep_alive_endpoint(), move || {
         let (opener, sni) = (opener.clone(), sni.clone());
-        async move { opener.open(sni).await }
+        async move { opener.open_connection(sni).await }
     })
 }
 
@@ -274,7 +274,7 @@ struct Opener {
 }
 
 impl Opener {
-    async fn open(&self, sni: String) -> io::Result<MonitoredConnection> {
+    async fn open_connection(&self, sni: String) -> io::Result<MonitoredConnection> {
         loop {
             let mut routes = self.route.clone();
             let route = routes.borrow_and_update().clone();
@@ -291,7 +291,7 @@ impl Opener {
                 () = &mut rerouted => {}
                 opened = self.open_via(route.as_ref(), &server) => {
                     let wire = opened.inspect_err(|_| self.monitor.record_failure())?;
-                    return Ok(self.monitor.watch(Box::new(AbortableStream::new(wire, rerouted))));
+                    return Ok(self.monitor.monitor_connection(Box::new(AbortableStream::new(wire, rerouted))));
                 }
             }
         }

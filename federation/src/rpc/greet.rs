@@ -23,7 +23,7 @@ pub(crate) enum GreetingResult {
     NoResponse,
 }
 
-pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> GreetingResult {
+pub(crate) async fn send_greeting(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> GreetingResult {
     let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(RESPONSE_LEN_MAX);
     match timeout(dialer.link(peer).call_timeout(GREET_TIMEOUT), client.greet(greeting)).await {
         Ok(Ok(state)) => GreetingResult::State(state.into_inner()),

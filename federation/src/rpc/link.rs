@@ -117,7 +117,7 @@ impl PeerLink {
     }
 
     /// Drops the cached channel, so that the connection closes when its last call ends.
-    pub fn release(&self) {
+    pub fn release_channel(&self) {
         self.channel.lock().take();
     }
 
@@ -168,17 +168,17 @@ impl PeerLink {
     ///
     /// # Errors
     /// If the gateway cannot be reached.
-    pub async fn measure(&self) -> Result<Duration, Status> {
+    pub async fn measure_round_trip(&self) -> Result<Duration, Status> {
         let before = self.connection_id();
         let took = ping(self.channel()).await?;
         if before.is_some() && before == self.connection_id() {
-            self.record(took);
+            self.record_round_trip(took);
         }
         Ok(took)
     }
 
     /// Records a round-trip time sample.
-    pub fn record(&self, round_trip: Duration) {
+    pub fn record_round_trip(&self, round_trip: Duration) {
         self.shared.state.lock().round_trips.record(round_trip);
     }
 
@@ -222,7 +222,7 @@ impl LinkBackoff {
     }
 
     /// Records a failure, and returns the pause before the next attempt.
-    pub(crate) fn next_pause(&mut self) -> Duration {
+    pub(crate) fn next_retry_delay(&mut self) -> Duration {
         let (part, most) = if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF };
         let outage = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         self.link.jitter((outage / part).clamp(RETRY_DELAY_MIN, most))
@@ -236,13 +236,13 @@ impl LinkBackoff {
     }
 
     /// Records a failure, and waits for the next attempt.
-    pub async fn after_failure(&mut self) {
-        let pause = self.next_pause();
-        self.pause(pause).await;
+    pub async fn wait_after_failure(&mut self) {
+        let pause = self.next_retry_delay();
+        self.sleep_unless_woken(pause).await;
     }
 
     /// Waits for `delay`, or until the link is woken.
-    pub async fn pause(&mut self, delay: Duration) {
+    pub async fn sleep_unless_woken(&mut self, delay: Duration) {
         let (_, woken) = tokio::join!(sleep(delay.min(RETRY_DELAY_MIN)), timeout(delay, self.wakes.changed()));
         self.failing_since.take_if(|_| woken.is_ok());
     }
@@ -302,7 +302,7 @@ impl Monitor {
         }
     }
 
-    pub(super) fn watch(&self, wire: Box<dyn Wire>) -> MonitoredConnection {
+    pub(super) fn monitor_connection(&self, wire: Box<dyn Wire>) -> MonitoredConnection {
         let mut state = self.shared.state.lock();
         let number = state.connection.0 + 1;
         (state.connection, state.waiting_since) = ((number, true), Some(Instant::now()));
@@ -398,8 +398,9 @@ mod tests {
     async fn read_timeout_runs_only_while_a_caller_waits_and_grows_with_round_trip_time() {
         for (round_trip, limit) in [(1, 3_000), (800, 7_400)] {
             let ((near, mut far), link) = (duplex(16), link());
-            link.record(Duration::from_millis(round_trip));
-            let mut watched = Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.watch(Box::new(near));
+            link.record_round_trip(Duration::from_millis(round_trip));
+            let mut watched =
+                Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.monitor_connection(Box::new(near));
             far.write_all(b".").await.expect("written");
             watched.read_u8().await.expect("alive");
             timeout(QUIET_HEARTBEAT, watched.read_u8()).await.expect_err("it stays open");
@@ -414,7 +415,8 @@ mod tests {
     async fn read_timeout_of_urgent_link_starts_at_the_last_received_byte() {
         let ((near, mut far), link) = (duplex(16), link());
         link.set_urgent(true);
-        let mut watched = Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.watch(Box::new(near));
+        let mut watched =
+            Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.monitor_connection(Box::new(near));
         sleep(PING_DELAY / 2).await;
         far.write_all(b".").await.expect("written");
         watched.read_u8().await.expect("alive");
@@ -428,13 +430,13 @@ mod tests {
         let (link, began) = (link(), Instant::now());
         let (mut backoff, mut attempts) = (link.backoff(), 0);
         while began.elapsed() < Duration::from_secs(3_600) {
-            backoff.after_failure().await;
+            backoff.wait_after_failure().await;
             attempts += 1;
         }
         assert!(attempts < 50, "{attempts}");
         let needed = Instant::now();
-        tokio::join!(backoff.after_failure(), async { link.set_urgent(true) });
+        tokio::join!(backoff.wait_after_failure(), async { link.set_urgent(true) });
         assert_eq!(needed.elapsed(), RETRY_DELAY_MIN);
-        assert!(backoff.next_pause() <= RETRY_DELAY_MIN);
+        assert!(backoff.next_retry_delay() <= RETRY_DELAY_MIN);
     }
 }

@@ -91,7 +91,9 @@ impl DialRoute {
     /// names itself.
     pub(super) async fn resolve(&self) -> io::Result<Option<Vec<SocketAddr>>> {
         match (self.host.address(), &self.connect.resolve) {
-            (Some(NO_ADDRESS), _) => Err(io::Error::new(io::ErrorKind::HostUnreachable, "the peer advertises no address")),
+            (Some(NO_ADDRESS), _) => {
+                Err(io::Error::new(io::ErrorKind::HostUnreachable, "the peer advertises no address"))
+            }
             (None, Some(resolve)) => timeout(DIAL_TIMEOUT, resolve(self.host.clone())).await?.map(Some),
             _ => Ok(None),
         }

@@ -274,7 +274,7 @@ pub(super) fn protocol_6_entry() -> LogEntry {
 /// [`registry`] after a takeover by its founder.
 pub(super) fn registry_after_takeover() -> Registry {
     let before = registry();
-    let takeover = before.takeover_by(1, Digest([4; 32])).expect("a keeper");
+    let takeover = before.prepare_takeover(1, Digest([4; 32])).expect("a keeper");
     let signed = SignedTakeover { takeover, key: Blob(vec![0xcd; 91]), signature: Blob(vec![0xab; 70]) };
     before.into_taken_over(signed, UnixMillis(1_900_000_000_000)).expect("taken over")
 }

@@ -148,7 +148,7 @@ fn the_formats_of_protocols_5_and_6_are_unchanged() {
     }
     check("returns.json", &every::protocol_5_entry());
     check("taken-over.json", &every::registry_after_takeover());
-    check("report.json", &every::registry_after_takeover().report(7));
+    check("report.json", &every::registry_after_takeover().merge_report(7));
     check("members.json", &every::protocol_6_entry());
 }
 
@@ -159,7 +159,7 @@ fn the_format_of_messages_is_unchanged() {
     let image = Encoded::from_image(&SnapshotImage { meta: every::meta(), registry: every::registry().into() })
         .expect("serializable");
     assert_fixture("snapshot.json", &image.bytes);
-    assert_eq!(*image.read().expect("understood").registry, every::registry());
+    assert_eq!(*image.decode_image().expect("understood").registry, every::registry());
     let head = head(&image);
     let head_bytes = serde_json::to_vec(&head).expect("serializable");
     assert_fixture("head.json", &head_bytes);
@@ -167,7 +167,7 @@ fn the_format_of_messages_is_unchanged() {
     let answers = [ChunkResponse::Next(262_144), ChunkResponse::Settled(every::vote())];
     assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
-    assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(message.spoken.clone())), Some(3));
+    assert_eq!(Spoken::supported().latest_common_version(&Spoken::from_wire(message.spoken.clone())), Some(3));
     assert_fixture("message.bin", &message.encode_to_vec());
     let piece = SnapshotPiece { message: Some(message), offset: 262_144, data: b"bytes".to_vec() };
     assert_fixture("piece.bin", &piece.encode_to_vec());
@@ -253,7 +253,7 @@ async fn a_file_of_a_newer_version_is_refused_with_a_remedy() {
     assert!(refusal(&newer).contains("`payload.Normal.command.urgent`"), "{}", refusal(&newer));
     let image = String::from_utf8(fixture("snapshot.json")).expect("text");
     let newer = image.replacen(r#""registry":{"#, r#""registry":{"quotas":{"us-east":5},"#, 1);
-    let refused = Encoded::new(newer.into_bytes()).read().map(drop).expect_err("refused").to_string();
+    let refused = Encoded::new(newer.into_bytes()).decode_image().map(drop).expect_err("refused").to_string();
     assert!(refused.contains("`registry.quotas`"), "{refused}");
 }
 

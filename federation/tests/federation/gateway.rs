@@ -169,7 +169,7 @@ impl Gateway {
 
 pub(crate) async fn founder() -> (Place, Gateway) {
     let (place, listener) = Place::new("us-east").await;
-    let member = member::found(&place.name, &place.data()).expect("founds");
+    let member = member::found_federation(&place.name, &place.data()).expect("founds");
     let gateway = Gateway::run(member, listener).await;
     gateway.sees("the founding", |registry| registry.federation().is_some()).await;
     (place, gateway)

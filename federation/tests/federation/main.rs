@@ -89,7 +89,7 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
     assert!(matches!(refused, Err(ProposeError::NoQuorum { .. })), "{refused:?}");
     // The first gateway returns with its data: there is a quorum again, and nothing committed is lost.
     let listener = TcpListener::bind(east_address).await.expect("binds again");
-    let member = member::resume(&east_place.name, &east_place.data()).expect("reads").expect("a member");
+    let member = member::load_enrollment(&east_place.name, &east_place.data()).expect("reads").expect("a member");
     let east = Gateway::run(member, listener).await;
     west.stands("a quorum", |status| status.stale_since.is_none()).await;
     east.sees("the export made without it", |registry| registry.exports().contains_key(&reviews())).await;
@@ -195,7 +195,7 @@ async fn a_gateway_that_moved_announces_its_address() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let moved = listener.local_addr().expect("bound");
     place.name.east_west = moved;
-    let member = member::resume(&place.name, &place.data()).expect("reads").expect("a member");
+    let member = member::load_enrollment(&place.name, &place.data()).expect("reads").expect("a member");
     let west = Gateway::run(member, listener).await;
     east.sees("the new address", |registry| registry.nodes().values().any(|node| node.east_west == moved)).await;
     // Replication resumes at the new address.

@@ -52,7 +52,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     let address = west.address;
     west.stop().await;
     let listener = TcpListener::bind(address).await.expect("binds again");
-    let member = member::resume(&west_place.name, &west_place.data()).expect("reads").expect("a member");
+    let member = member::load_enrollment(&west_place.name, &west_place.data()).expect("reads").expect("a member");
     let west = Gateway::run(member, listener).await;
     west.handle.propose(set_export(9081)).await.expect("agreed");
     east.handle.propose(set_export(9082)).await.expect("agreed");

@@ -46,8 +46,8 @@ fn set_keeper_role() -> Command {
 /// because proposing them through Raft is too slow for a test.
 async fn founder_with_many_exports() -> (Place, Gateway) {
     let (place, listener) = Place::new("us-east").await;
-    let mut member = member::found(&place.name, &place.data()).expect("founds");
-    fixture::without_roles(&mut member.founding);
+    let mut member = member::found_federation(&place.name, &place.data()).expect("founds");
+    fixture::disable_roles(&mut member.founding);
     let mut registry = Registry::default();
     for command in [member.founding.clone().expect("the founding"), set_keeper_role(), set_export(9080)] {
         let entry = RegistryEntry::new(place.name.cluster.clone(), SystemTime::now().into(), command);
@@ -66,7 +66,7 @@ async fn founder_with_many_exports() -> (Place, Gateway) {
     let (cluster, gateway) = (place.name.cluster.clone(), place.name.gateway.clone());
     let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: place.name.east_west }));
     let id = random_digest().expect("drawn");
-    store::seed(&place.data().registry_path(), id, member.node, peer, &registry).expect("seeded");
+    store::seed_from_registry(&place.data().registry_path(), id, member.node, peer, &registry).expect("seeded");
     let gateway = Gateway::run(member, listener).await;
     gateway.stands("it leads", |status| status.role == Role::Leader).await;
     (place, gateway)
@@ -213,8 +213,8 @@ fn head(term: u64, node: u64, len: u64, sha256: Digest) -> Value {
 async fn a_snapshot_is_installed_only_from_the_leader_and_only_whole() {
     // An upgraded federation, whose changes are not signed yet.
     let (place, listener) = Place::new("us-east").await;
-    let mut member = member::found(&place.name, &place.data()).expect("founds");
-    fixture::without_roles(&mut member.founding);
+    let mut member = member::found_federation(&place.name, &place.data()).expect("founds");
+    fixture::disable_roles(&mut member.founding);
     let east = Gateway::run(member, listener).await;
     east.sees("the founding", |registry| registry.federation().is_some()).await;
     east.handle.propose(set_keeper_role()).await.expect("taken");

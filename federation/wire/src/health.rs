@@ -1,7 +1,7 @@
 //! The messages of the health stream, which carry the capacity of each service that a cluster exports.
 //!
-//! A stream starts with [`whole`] and continues with [`changes`]. The receiver keeps one table per stream and passes
-//! each message to [`apply`]. A [`heartbeat`] shows that the sender is alive when nothing changed. There are no
+//! A stream starts with [`full_update`] and continues with [`delta_update`]. The receiver keeps one table per stream and passes
+//! each message to [`apply_delta`]. A [`heartbeat`] shows that the sender is alive when nothing changed. There are no
 //! sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
 
 mod stream;
@@ -50,14 +50,14 @@ pub struct ExportedHealth {
 
 /// The first message of a stream.
 #[must_use]
-pub fn whole(offered: &ExportedHealth) -> HealthUpdate {
-    changes(&ExportedHealth::default(), offered).unwrap_or_else(heartbeat)
+pub fn full_update(offered: &ExportedHealth) -> HealthUpdate {
+    delta_update(&ExportedHealth::default(), offered).unwrap_or_else(heartbeat)
 }
 
 /// Returns the message that turns `from` into `to`; `None` when they are equal. Parts that they share in memory are
 /// skipped.
 #[must_use]
-pub fn changes(from: &ExportedHealth, to: &ExportedHealth) -> Option<HealthUpdate> {
+pub fn delta_update(from: &ExportedHealth, to: &ExportedHealth) -> Option<HealthUpdate> {
     let mut update = heartbeat();
     for item in from.instances.diff(&to.instances) {
         let (name, instances) = match item {
@@ -106,7 +106,7 @@ pub fn heartbeat() -> HealthUpdate {
 ///
 /// # Errors
 /// When the message is invalid; `offered` is then unchanged.
-pub fn apply(offered: &mut ExportedHealth, update: &HealthUpdate) -> Result<(), WireError> {
+pub fn apply_delta(offered: &mut ExportedHealth, update: &HealthUpdate) -> Result<(), WireError> {
     let instances = apply_instances(&offered.instances, &update.instances)?;
     let variants = apply_variants(&offered.variants, &update.variants)?;
     let sidecars = apply_sidecars(&offered.sidecars, &update.sidecars)?;
@@ -131,7 +131,7 @@ pub fn apply_peer_update(
         variants: known.variants,
         sidecars: known.sidecars,
     };
-    apply(&mut offered, update)?;
+    apply_delta(&mut offered, update)?;
     let ExportedHealth { services, instances, variants, sidecars } = offered;
     let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, activity, .. } = *update;
     let activity = activity.map(|peer::Activity { is_rendezvous, has_calls, uses_limits }| Activity {
@@ -312,11 +312,11 @@ mod tests {
         #[test]
         fn a_stream_of_changes_rebuilds_the_table(states in prop::collection::vec(offered(), 1..6)) {
             let mut received = ExportedHealth::default();
-            apply(&mut received, &whole(&states[0])).expect("own message");
+            apply_delta(&mut received, &full_update(&states[0])).expect("own message");
             for pair in states.windows(2) {
-                let update = changes(&pair[0], &pair[1]);
+                let update = delta_update(&pair[0], &pair[1]);
                 prop_assert_eq!(update.is_none(), pair[0] == pair[1]);
-                apply(&mut received, &update.unwrap_or_else(heartbeat)).expect("own message");
+                apply_delta(&mut received, &update.unwrap_or_else(heartbeat)).expect("own message");
                 prop_assert_eq!(&received, &pair[1]);
             }
         }
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn a_bad_message_changes_nothing() {
         let mut received = ExportedHealth::default();
-        apply(&mut received, &capacity_update("shop/reviews", 1, 2)).expect("valid");
+        apply_delta(&mut received, &capacity_update("shop/reviews", 1, 2)).expect("valid");
         let before = received.clone();
         let mut removing = capacity_update("Shop/Reviews", 0, 0);
         removing.removed.push("shop/reviews".to_owned());
@@ -338,7 +338,7 @@ mod tests {
         for bad in
             [removing, capacity_update("shop/reviews", 3, 2), capacity_update("shop/reviews", 0, u32::MAX), flood]
         {
-            assert!(apply(&mut received, &bad).is_err());
+            assert!(apply_delta(&mut received, &bad).is_err());
             assert_eq!(received, before);
         }
     }
@@ -350,10 +350,10 @@ mod tests {
         let mut received = ExportedHealth { services, ..ExportedHealth::default() };
         let limit = EXPORTS_PER_CLUSTER_MAX;
         let refused = WireError::TooMany { field: "health.services", count: limit + 1, limit };
-        assert_eq!(apply(&mut received, &capacity_update("shop/more", 1, 1)), Err(refused));
+        assert_eq!(apply_delta(&mut received, &capacity_update("shop/more", 1, 1)), Err(refused));
         let mut swap = capacity_update("shop/more", 1, 1);
         swap.removed.push("shop/s0".to_owned());
-        assert_eq!(apply(&mut received, &swap), Ok(()));
+        assert_eq!(apply_delta(&mut received, &swap), Ok(()));
     }
 
     #[test]

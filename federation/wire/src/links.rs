@@ -42,7 +42,7 @@ impl WatchingGateway {
     }
 }
 
-fn micros(round_trip: Duration) -> u32 {
+fn saturating_micros(round_trip: Duration) -> u32 {
     u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX)
 }
 
@@ -71,7 +71,7 @@ pub fn encode_changes(
                 let summary = summary::diff_field(old.and_then(|old| old.summary).as_ref(), summary.as_ref());
                 message.heard.push(peer::Heard {
                     node,
-                    attached_us: relay_round_trip.map(micros),
+                    attached_us: relay_round_trip.map(saturating_micros),
                     is_dialed,
                     is_client: is_hub_client,
                     is_outdated,
@@ -100,7 +100,7 @@ pub fn eq_ignoring_round_trips(old: &ReachabilityReport, new: &ReachabilityRepor
 ///
 /// # Errors
 /// If a list has more entries than a federation has gateways.
-pub fn apply(known: &ReachabilityReport, message: &peer::Links) -> Result<ReachabilityReport, WireError> {
+pub fn apply_delta(known: &ReachabilityReport, message: &peer::Links) -> Result<ReachabilityReport, WireError> {
     let mut connected = known.connected.clone();
     message.lost.iter().for_each(|node| drop(connected.remove(node)));
     for &peer::Heard { node, attached_us, is_dialed, is_client: is_hub_client, is_outdated, ref summary } in
@@ -120,7 +120,7 @@ pub fn apply(known: &ReachabilityReport, message: &peer::Links) -> Result<Reacha
 #[must_use]
 pub fn encode_lists(links: &ReachabilityReport, watcher: WatchingGateway) -> peer::Links {
     let attached = |(node, heard): (&NodeId, &PeerReachability)| {
-        Some(peer::Attached { node: *node, round_trip_us: micros(heard.relay_round_trip?) })
+        Some(peer::Attached { node: *node, round_trip_us: saturating_micros(heard.relay_round_trip?) })
     };
     let (attached, absent) =
         (links.connected.iter().filter_map(attached).collect(), links.absent.iter().copied().collect());
@@ -137,12 +137,12 @@ pub fn encode_lists(links: &ReachabilityReport, watcher: WatchingGateway) -> pee
 /// `members`.
 ///
 /// # Errors
-/// As [`apply`].
+/// As [`apply_delta`].
 pub fn decode_lists(
     message: &peer::Links,
     members: impl Iterator<Item = NodeId>,
 ) -> Result<ReachabilityReport, WireError> {
-    let mut links = apply(&ReachabilityReport::default(), message)?;
+    let mut links = apply_delta(&ReachabilityReport::default(), message)?;
     let attached = message.attached.iter().map(|one| (one.node, Some(Duration::from_micros(one.round_trip_us.into()))));
     for (node, relay_round_trip) in
         members.map(|node| (node, None)).chain(attached).filter(|(node, _)| !links.absent.contains(node))
@@ -202,11 +202,12 @@ mod tests {
             ..ReachabilityReport::default()
         };
         let [caller, client] = [false, true].map(|is_client| WatchingGateway { node: 0, is_sibling: false, is_client });
-        let first = apply(&ReachabilityReport::default(), &encode_changes(None, &old, caller).expect("the first"))
-            .expect("valid");
+        let first =
+            apply_delta(&ReachabilityReport::default(), &encode_changes(None, &old, caller).expect("the first"))
+                .expect("valid");
         assert!(first.connected.values().all(|heard| heard.summary.is_none() && heard.relay_round_trip.is_some()));
         assert_eq!(
-            apply(&first, &encode_changes(Some((&old, caller)), &old, client).expect("the summaries")),
+            apply_delta(&first, &encode_changes(Some((&old, caller)), &old, client).expect("the summaries")),
             Ok(old.clone())
         );
 
@@ -224,7 +225,7 @@ mod tests {
         };
         let message = encode_changes(Some((&old, client)), &new, client).expect("news");
         assert!(matches!(&message.heard[..], [peer::Heard { summary: None, .. }]), "{message:?}");
-        assert_eq!(apply(&old, &message), Ok(new));
+        assert_eq!(apply_delta(&old, &message), Ok(new));
         assert_eq!(
             encode_changes(
                 Some((&old, client)),
@@ -243,7 +244,7 @@ mod tests {
     #[test]
     fn sidecar_sources_round_trip_and_oversized_lists_are_refused() {
         assert!(
-            apply(
+            apply_delta(
                 &ReachabilityReport::default(),
                 &peer::Links { absent: vec![1; NODES_MAX + 1], ..peer::Links::default() }
             )

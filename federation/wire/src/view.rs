@@ -100,14 +100,15 @@ impl Asked {
     }
 
     /// Returns a policy target for each of the workload's addresses, because a Service may list only one address.
-    fn targets(&self) -> impl Iterator<Item = PolicyTarget<'_>> {
+    fn policy_targets(&self) -> impl Iterator<Item = PolicyTarget<'_>> {
         self.own_addresses().map(|own| PolicyTarget::Workload(self.workload.as_ref(), own))
     }
 
     /// Translates a policy's `selectors` for the sidecar's view. Returns an empty list if none selects the sidecar's
     /// workload.
-    fn selectors(&self, full: &View, selectors: &[Selector]) -> Vec<Selector> {
-        let mut all: Vec<_> = self.targets().flat_map(|own| full.selectors_for_sidecar(selectors, own)).collect();
+    fn sidecar_selectors(&self, full_view: &View, selectors: &[Selector]) -> Vec<Selector> {
+        let mut all: Vec<_> =
+            self.policy_targets().flat_map(|own| full_view.selectors_for_sidecar(selectors, own)).collect();
         all.dedup();
         all
     }

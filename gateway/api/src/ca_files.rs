@@ -212,7 +212,7 @@ impl RequestsFile {
 impl SignedFile {
     /// Returns the certificates for `requests`, if the file has them.
     #[must_use]
-    pub fn answer_to(&self, requests: &Requests) -> Option<&NodeCertificates> {
+    pub fn certificates_for(&self, requests: &Requests) -> Option<&NodeCertificates> {
         let found = self.entries.iter().find(|signed| signed.authority_key.constant_time_eq(&requests.authority_key));
         found.map(|signed| &signed.certificates)
     }

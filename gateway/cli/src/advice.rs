@@ -53,16 +53,16 @@ pub(crate) enum CliTarget {
 
 /// Adds this run's `--context` or `--admin` to the commands in `text`, and fills in context placeholders.
 pub(crate) fn with_target_flags(text: &str) -> String {
-    let text = TARGET.get().map_or_else(|| text.to_owned(), |target| target.add_to(text));
+    let text = TARGET.get().map_or_else(|| text.to_owned(), |target| target.add_to_commands(text));
     if text.contains(CONTEXT_OF) { with_contexts(&text, &isthmus_kubeconfig::contexts()) } else { text }
 }
 
 impl CliTarget {
     /// Adds `--context` or `--admin` to each command in `text` that accepts the flag and has no target yet.
-    pub(crate) fn add_to(&self, text: &str) -> String {
+    pub(crate) fn add_to_commands(&self, text: &str) -> String {
         let (flag, programs) = match self {
-            Self::Context(name) => (format!("--context {} ", quoted(name)), &["isthmus", "kubectl"][..]),
-            Self::Admin(address) => (format!("--admin {} ", quoted(address)), &["isthmus"][..]),
+            Self::Context(name) => (format!("--context {} ", shell_quote(name)), &["isthmus", "kubectl"][..]),
+            Self::Admin(address) => (format!("--admin {} ", shell_quote(address)), &["isthmus"][..]),
         };
         let (mut completed, mut rest) = (String::new(), text);
         while let Some((word, after)) = rest.split_once(' ') {
@@ -98,14 +98,14 @@ fn with_contexts(text: &str, contexts: &[String]) -> String {
             context.rsplit(['/', '_', '@']).next().map(|last| last.trim_start_matches("kind-")) == Some(cluster)
         };
         match Vec::from_iter(contexts.iter().filter(is_named))[..] {
-            [only] => text + &quoted(only) + rest,
+            [only] => text + &shell_quote(only) + rest,
             _ => text + CONTEXT_OF + part,
         }
     })
 }
 
 /// Quotes a word for a shell, if it needs that.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@=".contains(c));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
@@ -124,7 +124,7 @@ mod tests {
             "`kubectl config get-contexts`, and that kubectl works; isthmus install --context b",
             "see `isthmus problem list` there, and run `isthmus registry takeover` in cluster b",
         ] {
-            let completed = CliTarget::Context("my east".to_owned()).add_to(&text.replace('%', ""));
+            let completed = CliTarget::Context("my east".to_owned()).add_to_commands(&text.replace('%', ""));
             assert_eq!(completed, text.replace('%', "--context 'my east' "));
         }
     }

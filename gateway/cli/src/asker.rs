@@ -64,7 +64,7 @@ impl Asker {
 }
 
 /// Asks the user a question, and returns whether the answer is `yes`.
-pub(crate) fn confirmed(question: &str) -> Result<bool, CliError> {
+pub(crate) fn ask_confirmation(question: &str) -> Result<bool, CliError> {
     /// `yes` and the line ending. A longer input cannot be a yes.
     const ANSWER_BYTES_MAX: u64 = 8;
     notify(format_args!("{question} Type yes:"));

@@ -135,7 +135,7 @@ async fn create(asker: &Asker, file: &Path, recipient: Recipient) -> Result<(), 
     }
     let sealed = asker
         .client
-        .at_keeper()
+        .for_keeper_gateway()
         .await?
         .fetch("/v1/backup", &BackupRequest { recipient: recipient.to_string() })
         .await?;
@@ -144,7 +144,7 @@ async fn create(asker: &Asker, file: &Path, recipient: Recipient) -> Result<(), 
     answer(asker.output, &json!({ "file": file, "bytes": sealed.len(), "recipient": recipient.to_string() }), &text)
 }
 
-fn open(file: &Path, identity: &Path) -> Result<(BackupImage, OpeningKey), CliError> {
+fn open_backup(file: &Path, identity: &Path) -> Result<(BackupImage, OpeningKey), CliError> {
     let shown = file.display();
     let identity = OpeningKey::load(identity).map_err(|error| CliError::Failed(format!("--identity: {error}")))?;
     let source = File::open(file).map_err(|error| CliError::Failed(format!("cannot read {shown}: {error}")))?;
@@ -174,7 +174,7 @@ fn members(registry: &Registry) -> Vec<BackupMember> {
 }
 
 fn show(file: &Path, identity: &Path, output: Output) -> Result<(), CliError> {
-    let (image, _) = open(file, identity)?;
+    let (image, _) = open_backup(file, identity)?;
     let federation = image.domain().map(ToString::to_string).unwrap_or_default();
     let members = members(&image.registry);
     let root = if image.has_root_key() { "sealed" } else { "offline" };
@@ -209,7 +209,7 @@ fn show(file: &Path, identity: &Path, output: Output) -> Result<(), CliError> {
 
 fn restore(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
-    let (image, identity) = open(&args.file, &args.identity)?;
+    let (image, identity) = open_backup(&args.file, &args.identity)?;
     let data = DataDir::open(&config.data_dir).map_err(failed)?;
     let name = config.gateway_name(config.listen.east_west);
     let taken_at = image.taken_at;

@@ -42,7 +42,7 @@ pub enum AdminAddress {
 
 impl AdminAddress {
     /// Returns advice for when the gateway is unreachable.
-    pub(super) fn remedy(&self, error: &io::Error) -> &'static str {
+    pub(super) fn connection_advice(&self, error: &io::Error) -> &'static str {
         match self {
             Self::Socket(_) | Self::Port(_) => {
                 "Check that it runs on this machine, that --admin or ISTHMUS_ADMIN names admin.sock in its data_dir\n\
@@ -107,7 +107,7 @@ impl AdminClient {
 
     /// Returns a client for a gateway that holds the root key, if the user gave only a Kubernetes context. If the user
     /// chose a specific pod or machine, returns this client.
-    pub(super) async fn at_keeper(&self) -> Result<Self, CliError> {
+    pub(super) async fn for_keeper_gateway(&self) -> Result<Self, CliError> {
         let AdminAddress::Context(_, None) = &self.address else { return Ok(self.clone()) };
         let status = self.get("/v1/status").await?;
         let api::Status { cluster, gateway, registry, .. } =
@@ -117,15 +117,15 @@ impl AdminClient {
         let keeps = |keeper: &Value| keeper["node"] == registry.node;
         if self.get("/v1/ca").await?["roots"][0]["keepers"].as_array().is_some_and(|keepers| keepers.iter().any(keeps))
         {
-            return Ok(self.at_gateway(&gateway));
+            return Ok(self.for_gateway(&gateway));
         }
         let voter = registry.voters.into_iter().find(|voter| voter.cluster.as_ref() == Some(&cluster));
-        Ok(self.at_gateway(&voter.and_then(|voter| voter.gateway).unwrap_or(gateway)))
+        Ok(self.for_gateway(&voter.and_then(|voter| voter.gateway).unwrap_or(gateway)))
     }
 
     /// Returns a client for the pod of `gateway` if the address is a context, and a clone otherwise. A gateway has the
     /// name of its pod.
-    pub(super) fn at_gateway(&self, gateway: &Label) -> Self {
+    pub(super) fn for_gateway(&self, gateway: &Label) -> Self {
         let AdminAddress::Context(context, _) = &self.address else { return self.clone() };
         Self::new(AdminAddress::Context(context.clone(), Some(gateway.to_string())))
     }

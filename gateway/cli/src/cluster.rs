@@ -114,7 +114,7 @@ pub(super) enum Command {
         /// The cluster
         cluster: ClusterName,
         /// An IP address or host name of its gateways; the port is 15443 unless one is given
-        #[arg(required = true, value_name = "ADDRESS", value_parser = address)]
+        #[arg(required = true, value_name = "ADDRESS", value_parser = parse_address)]
         addresses: Vec<HostPort>,
     },
     /// Move a cluster's calls to other clusters in steps, and take them back if errors rise
@@ -197,7 +197,7 @@ pub(super) enum Command {
     },
 }
 
-fn address(text: &str) -> Result<HostPort, HostPortError> {
+fn parse_address(text: &str) -> Result<HostPort, HostPortError> {
     HostPort::with_default_port(text, 15_443)
 }
 
@@ -211,7 +211,10 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::List => asker.show("/v1/clusters", list::table).await,
         Command::Test { cluster } => {
             notify(format_args!("isthmus: testing the link to {cluster}, which takes ten seconds ..."));
-            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test"), &()).await?, link_test::report)
+            asker.print(
+                asker.client.post_slow(&format!("/v1/clusters/{cluster}/test"), &()).await?,
+                link_test::format_report,
+            )
         }
         Command::SetAddress { cluster, addresses } => {
             let found =

@@ -59,12 +59,12 @@ pub(super) struct CreateArgs {
     #[arg(long)]
     administrator: bool,
     /// How long the cluster's former gateways must have been silent [default: 5m]
-    #[arg(long, value_name = "DURATION", value_parser = declare::silence)]
+    #[arg(long, value_name = "DURATION", value_parser = declare::parse_silence_timeout)]
     silence: Option<Duration>,
 }
 
 pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result<(), CliError> {
-    let (federation, root) = args.root(asker).await?;
+    let (federation, root) = args.domain_and_root_digest(asker).await?;
     let CreateArgs { cluster, out, role, administrator, silence, .. } = args;
     let token = BearerToken::mint(federation, cluster.clone(), Vec::new(), root);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&out);
@@ -80,12 +80,12 @@ pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result
     ));
     let fingerprint = Fingerprint { id: token.id.clone(), secret_hash: token.secret.hash(), root };
     let terms = CredentialTerms { administrator, silence_secs: silence.as_secs() };
-    print(&format!("{}\n", declare::entry(&Credential { cluster, fingerprint, role, terms })))
+    print(&format!("{}\n", declare::credential_to_json(&Credential { cluster, fingerprint, role, terms })))
 }
 
 impl CreateArgs {
     /// Returns the federation's domain and the digest of its root key. During a rotation, returns the new root.
-    async fn root(&self, asker: &Asker) -> Result<(FederationDomain, Digest), CliError> {
+    async fn domain_and_root_digest(&self, asker: &Asker) -> Result<(FederationDomain, Digest), CliError> {
         if let Some((federation, file)) = self.federation.as_ref().zip(self.root_cert.as_ref()) {
             let root =
                 RootCertificate::load(file, federation, SystemTime::now()).map_err(|error| failed(file, error))?;

@@ -44,9 +44,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
-    let mut events = read(asker, args.since).await?;
+    let mut events = fetch_events(asker, args.since).await?;
     if !args.watch {
-        return asker.print(json!(Events { events }), table);
+        return asker.print(json!(Events { events }), format_table);
     }
     let (began, mut answered_at, mut known) = (Instant::now(), Instant::now(), BTreeSet::new());
     loop {
@@ -55,14 +55,14 @@ pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
         for event in events.iter().filter(|event| !known.contains(&state(event))) {
             let line = match asker.output {
                 Output::Json => json!(event).to_string(),
-                Output::Table => row(event).map(|cell| printable(&cell)).join("  "),
+                Output::Table => format_row(event).map(|cell| printable(&cell)).join("  "),
             };
             print(&(line + "\n"))?;
         }
         known = events.iter().map(state).collect();
         sleep(WATCH_INTERVAL).await;
         let within = (answered_at.elapsed() + WATCH_OVERLAP).min(args.since.saturating_add(began.elapsed()));
-        match read(asker, within).await {
+        match fetch_events(asker, within).await {
             Ok(next) => (events, answered_at) = (next, Instant::now()),
             Err(error) => {
                 notify(format_args!("isthmus: {}", error.to_string().lines().next().unwrap_or_default()));
@@ -71,19 +71,19 @@ pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
 }
 
-async fn read(asker: &Asker, within: Duration) -> Result<Vec<Event>, CliError> {
+async fn fetch_events(asker: &Asker, within: Duration) -> Result<Vec<Event>, CliError> {
     let mut answer = asker.client.get(&format!("/v1/events?within_ms={}", within.as_millis())).await?;
     answer.get_mut("events").into_iter().for_each(|events| asker.namespace.filter(events, &["service"]));
     serde_json::from_value(answer).map(|Events { events }| events).map_err(|error| unreadable(&error))
 }
 
-fn table(Events { events }: &Events) -> String {
+fn format_table(Events { events }: &Events) -> String {
     let mut table = Table::new(&["BEGAN", "SERVICE", "EVENT"]);
-    events.iter().for_each(|event| table.row(row(event)));
+    events.iter().for_each(|event| table.row(format_row(event)));
     if events.is_empty() { "no events\n".to_owned() } else { table.to_string() }
 }
 
-fn row(event: &Event) -> [String; 3] {
+fn format_row(event: &Event) -> [String; 3] {
     let time = |at| moment(at).replace('T', " ").replace('Z', "");
     let began = time(event.at);
     let end = event.ended_at.filter(|end| *end != event.at).map(|end| {

@@ -89,7 +89,7 @@ fn pull_secrets(text: &str) -> Result<Value, serde_json::Error> {
 }
 
 impl PodArgs {
-    fn read(self) -> Option<GatewayPod> {
+    fn into_pod(self) -> Option<GatewayPod> {
         Some(GatewayPod {
             name: self.pod?,
             ip: self.pod_ip?,
@@ -170,7 +170,7 @@ impl Args {
     /// When either is invalid.
     pub fn read(self) -> Result<Startup, CliError> {
         let join = self.join.map(|token| token.read("--join")).transpose()?;
-        let pod = self.pod.read();
-        Ok(Startup { config: GatewayConfig::load_in(pod.as_ref(), &self.config)?, join, pod })
+        let pod = self.pod.into_pod();
+        Ok(Startup { config: GatewayConfig::load_for_pod(pod.as_ref(), &self.config)?, join, pod })
     }
 }

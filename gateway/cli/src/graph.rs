@@ -42,16 +42,16 @@ fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) ->
     }
     // Writing to a string cannot fail.
     let mut written = String::new();
-    let _ = if is_dot { dot(&callers, &mut written) } else { list(&callers, &mut written) };
+    let _ = if is_dot { write_dot(&callers, &mut written) } else { write_list(&callers, &mut written) };
     if is_dot { written } else { written + &without(&traffic.silent_gateways) }
 }
 
 /// The callees of each caller. Both are keyed by name and cluster.
 type CallGraph<'a> = BTreeMap<[&'a str; 2], BTreeMap<[&'a str; 2], Sum>>;
 
-fn list(callers: &CallGraph<'_>, written: &mut String) -> std::fmt::Result {
+fn write_list(callers: &CallGraph<'_>, out: &mut String) -> std::fmt::Result {
     if callers.is_empty() {
-        return writeln!(written, "No calls in the last ten seconds.");
+        return writeln!(out, "No calls in the last ten seconds.");
     }
     let width = |part: usize| {
         let names = callers.values().flat_map(BTreeMap::keys).map(|called| called[part].chars().count());
@@ -59,27 +59,27 @@ fn list(callers: &CallGraph<'_>, written: &mut String) -> std::fmt::Result {
     };
     let [name_width, cluster_width] = [0, 1].map(width);
     for ([caller, cluster], called) in callers {
-        writeln!(written, "{}", format!("{}  {}", printable(caller), cluster).trim_end())?;
+        writeln!(out, "{}", format!("{}  {}", printable(caller), cluster).trim_end())?;
         for ([service, cluster], sum) in called {
             let (service, rate, errors) = (printable(service), sum.rate(), sum.errors());
-            writeln!(written, "  -> {service:name_width$}  {cluster:cluster_width$}  {rate:>6}/s  {errors:>7} errors")?;
+            writeln!(out, "  -> {service:name_width$}  {cluster:cluster_width$}  {rate:>6}/s  {errors:>7} errors")?;
         }
     }
     Ok(())
 }
 
-fn dot(callers: &CallGraph<'_>, written: &mut String) -> std::fmt::Result {
+fn write_dot(callers: &CallGraph<'_>, out: &mut String) -> std::fmt::Result {
     // Rust and Graphviz escape quotes and backslashes alike.
     let node = |[name, cluster]: [&str; 2]| format!("{:?}", format!("{name} {cluster}").trim_end());
-    writeln!(written, "digraph {{\n  rankdir=LR;\n  node [shape=box];")?;
+    writeln!(out, "digraph {{\n  rankdir=LR;\n  node [shape=box];")?;
     for (source, called) in callers {
         for (service, sum) in called {
             let label = format!("{}/s, {} errors", sum.rate(), sum.errors());
             let style = if sum.errors() == "0 %" { "" } else { ", style=dashed" };
-            writeln!(written, "  {} -> {} [label={label:?}{style}];", node(*source), node(*service))?;
+            writeln!(out, "  {} -> {} [label={label:?}{style}];", node(*source), node(*service))?;
         }
     }
-    writeln!(written, "}}")
+    writeln!(out, "}}")
 }
 
 #[cfg(test)]

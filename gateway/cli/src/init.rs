@@ -54,7 +54,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
     let name = config.gateway_name(config.listen.east_west);
     let data = DataDir::open(&config.data_dir).map_err(to_error)?;
-    let member = member::resume(&name, &data).map_err(to_error)?;
+    let member = member::load_enrollment(&name, &data).map_err(to_error)?;
     if let Some(file) = &args.signed {
         return signed(args, &name, &data, member, file, output);
     }
@@ -81,9 +81,9 @@ fn sealed(
     let member = match (member, root) {
         (Some(member), _) => member,
         (None, Some(root)) => member::found_under(name, data, || Ok(root)).map_err(to_error)?,
-        (None, None) => member::found(name, data).map_err(to_error)?,
+        (None, None) => member::found_federation(name, data).map_err(to_error)?,
     };
-    prepared(args, &member, wanted, output)
+    report_prepared(args, &member, wanted, output)
 }
 
 fn offline(
@@ -95,7 +95,7 @@ fn offline(
     output: Output,
 ) -> Result<(), CliError> {
     if let Some(member) = member {
-        return prepared(args, &member, Some(root.key()), output);
+        return report_prepared(args, &member, Some(root.key()), output);
     }
     let requests = member::ask_root(name, data, root).map_err(to_error)?;
     let asking = GatewayRequests { cluster: name.cluster.clone(), gateway: name.gateway.clone(), requests };
@@ -135,7 +135,7 @@ fn signed(
         let why = format!("it is for federation {}, but the configuration says {}", file.federation, name.federation);
         return Err(failed(path, why));
     }
-    let found = |_| member::found_signed(name, data, |requests| file.answer_to(requests).cloned());
+    let found = |_| member::found_signed(name, data, |requests| file.certificates_for(requests).cloned());
     let member = match member {
         Some(member) => member,
         None => found(()).map_err(|error| match error {
@@ -143,13 +143,18 @@ fn signed(
             error => to_error(error),
         })?,
     };
-    prepared(args, &member, Some(file.root), output)
+    report_prepared(args, &member, Some(file.root), output)
 }
 
 /// Reports that the gateway can start, unless its federation has a root other than `wanted`.
-fn prepared(args: &Args, member: &EnrolledGateway, wanted: Option<Digest>, output: Output) -> Result<(), CliError> {
+fn report_prepared(
+    args: &Args,
+    member: &EnrolledGateway,
+    expected_root: Option<Digest>,
+    output: Output,
+) -> Result<(), CliError> {
     let roots: Vec<Digest> = member.roots.iter().filter_map(|root| certificate_key_digest(root).ok()).collect();
-    if wanted.is_some_and(|wanted| !roots.contains(&wanted)) {
+    if expected_root.is_some_and(|wanted| !roots.contains(&wanted)) {
         let directory = member.data.path().display();
         return Err(CliError::Failed(format!(
             "{directory} belongs to a gateway under another root already: use an empty data_dir to found anew"

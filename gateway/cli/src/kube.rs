@@ -31,7 +31,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 pub(super) use tunnel::{open as open_tunnel, relay as relay_admin};
 
-use super::{CliError, causes};
+use super::{CliError, format_error_chain};
 
 const OBJECTS_PER_PAGE: u32 = 500;
 
@@ -42,11 +42,11 @@ pub(super) async fn client(context: Option<&str>) -> Result<Client, String> {
     let context = context.filter(|name| !name.is_empty()).map(str::to_owned).or_else(current_context);
     let cluster = match CLUSTERS.lock().await.entry(context.clone()) {
         Entry::Occupied(known) => known.get().clone(),
-        Entry::Vacant(new) => {
-            new.insert(KubeCluster::find(context.as_deref()).map_err(|error| causes(&*error))?).clone()
-        }
+        Entry::Vacant(new) => new
+            .insert(KubeCluster::for_context(context.as_deref()).map_err(|error| format_error_chain(&*error))?)
+            .clone(),
     };
-    cluster.client().await.map_err(|error| causes(&*error))
+    cluster.client().await.map_err(|error| format_error_chain(&*error))
 }
 
 /// Selects pods that have not terminated, which excludes those of finished Jobs.
@@ -85,7 +85,7 @@ fn restart_command(context: &str, namespace: &str) -> String {
 fn failed(what: impl std::fmt::Display, error: &kube::Error) -> CliError {
     let reason = match error {
         kube::Error::Api(status) => status.message.clone(),
-        other => causes(other),
+        other => format_error_chain(other),
     };
     CliError::Failed(format!("{what}: {reason}"))
 }

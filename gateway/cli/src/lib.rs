@@ -163,7 +163,7 @@ pub enum CliError {
     #[error("{0}")]
     Usage(String),
     /// The admin API did not answer.
-    #[error("cannot reach the gateway at {address}: {source}\n{}", .address.remedy(.source))]
+    #[error("cannot reach the gateway at {address}: {source}\n{}", .address.connection_advice(.source))]
     Unreachable {
         /// The address that was tried.
         address: AdminAddress,
@@ -183,7 +183,7 @@ pub enum CliError {
     #[error("{0}; is standard output open, and are there file descriptors left?")]
     System(#[from] io::Error),
     /// A long-running command ended.
-    #[error("{}", causes(.0.as_ref()))]
+    #[error("{}", format_error_chain(.0.as_ref()))]
     Run(#[from] anyhow::Error),
 }
 
@@ -198,7 +198,7 @@ impl CliError {
 }
 
 /// Formats an error and its causes, each once: some errors already include their cause in their text.
-fn causes(error: &dyn Error) -> String {
+fn format_error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }

@@ -19,7 +19,7 @@ pub(crate) enum Command {
 }
 
 pub(super) async fn list(asker: &Asker, context: Option<&str>) -> Result<(), CliError> {
-    asker.print(serde_json::json!(fetch_all(&asker.client, context).await?), table)
+    asker.print(serde_json::json!(fetch_all(&asker.client, context).await?), format_problems)
 }
 
 /// Returns a gateway's problems. With a context, adds the failing status conditions of Kubernetes objects, which only
@@ -38,7 +38,7 @@ pub(crate) async fn fetch_all(gateway: &AdminClient, context: Option<&str>) -> R
 }
 
 /// Problems as compilers print them, one a line, so that editors can jump to them.
-fn table(problems: &Problems) -> String {
+fn format_problems(problems: &Problems) -> String {
     if problems.problems.is_empty() {
         return "no problems\n".to_owned();
     }

@@ -43,7 +43,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::Show => asker.show("/v1/registry", show::table).await,
         Command::Takeover(args) => takeover::run(asker, &args).await,
         Command::Sign(args) => takeover::sign(&args),
-        Command::Follow(args) => takeover::follow(asker, args).await,
+        Command::Follow(args) => takeover::follow_registry(asker, args).await,
         Command::Discard(args) => discard::run(&args, asker.output),
         Command::Recover(args) => recover::run(&args, asker.output),
     }

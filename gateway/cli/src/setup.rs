@@ -115,7 +115,7 @@ struct ConfiguredAddresses {
 impl Common {
     /// Returns the addresses from the arguments, or else from an `earlier` setup, or else by detection. `token`
     /// supplies the gateways' addresses.
-    fn addresses(
+    fn choose_addresses(
         &self,
         earlier: ConfiguredAddresses,
         token: Option<&BearerToken>,
@@ -130,13 +130,13 @@ impl Common {
             CliError::Usage("this machine has no route to other networks: give its address with --address".to_owned())
         })?;
         let network = MachineNetwork::read(own, SystemResolver::find().upstreams(own), gateways);
-        let vip_range = network.vip_range(self.vip_range.or(earlier.vip_range));
+        let vip_range = network.checked_vip_range(self.vip_range.or(earlier.vip_range));
         Ok(MachineAddresses { own, vip_range: vip_range.map_err(CliError::Usage)? })
     }
 }
 
 /// Returns the value of a top-level `key` in YAML, or the first element if the value is a list.
-fn value_of<T: DeserializeOwned>(config: &str, key: &str) -> Option<T> {
+fn yaml_value<T: DeserializeOwned>(config: &str, key: &str) -> Option<T> {
     let config: Value = serde_saphyr::from_str(config).ok()?;
     T::deserialize(config[key].get(0).unwrap_or(&config[key])).ok()
 }
@@ -163,8 +163,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// Executes the plan, or prints it. Returns whether it was executed.
-fn carry_out(plan: &SetupPlan, is_shown: bool) -> Result<bool, CliError> {
-    if is_shown {
+fn execute_or_print(plan: &SetupPlan, is_dry_run: bool) -> Result<bool, CliError> {
+    if is_dry_run {
         super::print(&plan.to_string())?;
         return Ok(false);
     }

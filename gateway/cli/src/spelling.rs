@@ -63,7 +63,7 @@ impl CommandSpelling {
 /// Returns the arguments of a process with the present spelling of their command.
 pub(crate) fn modernize(mut arguments: Vec<OsString>) -> Vec<OsString> {
     for (former, present) in FORMER {
-        replace(&mut arguments, &CommandSpelling::of(former), &CommandSpelling::of(present));
+        replace_spelling(&mut arguments, &CommandSpelling::of(former), &CommandSpelling::of(present));
     }
     arguments
 }
@@ -82,7 +82,7 @@ fn word_positions(arguments: &[OsString]) -> Vec<usize> {
     positions
 }
 
-fn replace(arguments: &mut Vec<OsString>, former: &CommandSpelling, present: &CommandSpelling) {
+fn replace_spelling(arguments: &mut Vec<OsString>, former: &CommandSpelling, present: &CommandSpelling) {
     let mut positions = word_positions(arguments);
     // `help` may stand before any word of a command. It has to stay before the last one, or it would be an argument.
     let is_help = |position: &usize| arguments[*position] == "help";

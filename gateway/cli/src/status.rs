@@ -37,8 +37,8 @@ pub(super) fn table(status: &Status) -> String {
         ("agreement", agreement_line(registry)),
         ("survives", format!("registry: {}", printable(&status.survives))),
     ];
-    let losses = status.losses.iter().flat_map(|losses| loss_lines(losses)).map(|line| ("", line));
-    let ongoing = status.ongoing.iter().flat_map(|events| ongoing_lines(events));
+    let losses = status.losses.iter().flat_map(|losses| cluster_loss_lines(losses)).map(|line| ("", line));
+    let ongoing = status.ongoing.iter().flat_map(|events| ongoing_event_lines(events));
     let ongoing = std::iter::once("failovers").chain(std::iter::repeat("")).zip(ongoing);
     let others = [
         ("issuance", issuance_line(&status.issuance)),
@@ -58,7 +58,7 @@ pub(super) fn table(status: &Status) -> String {
 }
 
 /// Returns the output lines that say whether the exported services survive the loss of each cluster.
-fn loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
+fn cluster_loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
     let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
         let lost = only_there.iter().map(|service| format!("{service} is ready only there"));
         let loads = overloaded.iter().filter_map(|one| {
@@ -75,7 +75,7 @@ fn loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
     lines
 }
 
-fn ongoing_lines(events: &[Event]) -> Vec<String> {
+fn ongoing_event_lines(events: &[Event]) -> Vec<String> {
     let mut events = Vec::from_iter(events);
     events.sort_by_key(|event| event.key.service.is_some());
     let line = |event: &&Event| {

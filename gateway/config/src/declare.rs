@@ -36,7 +36,10 @@ impl Serialize for Declare {
             rules.iter().map(|(scope, clusters)| json!({ "scope": scope, "clusters": clusters })).collect::<Value>()
         });
         let lists = [
-            ("credentials", json!(credentials.as_ref().map(|all| all.iter().map(entry).collect::<Value>()))),
+            (
+                "credentials",
+                json!(credentials.as_ref().map(|all| all.iter().map(credential_to_json).collect::<Value>())),
+            ),
             ("export_rules", json!(rules)),
             ("keepers", json!(keepers)),
             ("administrators", json!(administrators)),
@@ -47,7 +50,7 @@ impl Serialize for Declare {
 
 /// Returns a credential's entry in `declare.credentials`.
 #[must_use]
-pub fn entry(Credential { cluster, fingerprint, role, terms }: &Credential) -> Value {
+pub fn credential_to_json(Credential { cluster, fingerprint, role, terms }: &Credential) -> Value {
     let (administrator, silence) = (terms.administrator, duration::format(Duration::from_secs(terms.silence_secs)));
     json!({ "cluster": cluster, "fingerprint": fingerprint, "role": role, "administrator": administrator, "silence": silence })
 }
@@ -56,19 +59,20 @@ pub fn entry(Credential { cluster, fingerprint, role, terms }: &Credential) -> V
 ///
 /// # Errors
 /// If `text` is not a duration, or is out of bounds.
-pub fn silence(text: &str) -> Result<Duration, String> {
+pub fn parse_silence_timeout(text: &str) -> Result<Duration, String> {
     within(SILENCE_MIN, SILENCE_MAX)(text)
 }
 
 pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<Declare> {
     let (line, has_credentials, has_rules) = (section.line(), section.has("credentials"), section.has("export_rules"));
-    let credentials: Vec<_> = section.sections("credentials", NODES_MAX, credential).into_iter().flatten().collect();
+    let credentials: Vec<_> =
+        section.sections("credentials", NODES_MAX, read_credential).into_iter().flatten().collect();
     let ids: BTreeSet<_> = credentials.iter().map(|credential| &credential.fingerprint.id).collect();
     if ids.len() < credentials.len() {
         section.report(line, "`declare.credentials` has a fingerprint twice: keep one".to_owned());
     }
     let mut rules = BTreeMap::new();
-    for (scope, clusters) in section.sections("export_rules", usize::MAX, rule).into_iter().flatten() {
+    for (scope, clusters) in section.sections("export_rules", usize::MAX, read_export_rule).into_iter().flatten() {
         if rules.insert(scope.clone(), clusters).is_some() {
             section.report(line, format!("`declare.export_rules` has {scope} twice: keep one"));
         }
@@ -77,8 +81,8 @@ pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<Declare> {
     let declaration = Declaration {
         credentials: has_credentials.then_some(credentials),
         export_rules: has_rules.then_some(rules),
-        keepers: clusters(section, "keepers"),
-        administrators: clusters(section, "administrators"),
+        keepers: read_clusters(section, "keepers"),
+        administrators: read_clusters(section, "administrators"),
     };
     let bytes = json!(declaration).to_string().len();
     if bytes > BYTES_MAX {
@@ -87,15 +91,15 @@ pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<Declare> {
     Some(Declare(declaration))
 }
 
-fn clusters(section: &mut ConfigSection<'_>, name: &'static str) -> Option<BTreeSet<ClusterName>> {
+fn read_clusters(section: &mut ConfigSection<'_>, name: &'static str) -> Option<BTreeSet<ClusterName>> {
     Some(section.list(name, NODES_MAX, str::parse)?.into_iter().map(|cluster| cluster.value).collect())
 }
 
-fn credential(section: &mut ConfigSection<'_>) -> Option<Credential> {
+fn read_credential(section: &mut ConfigSection<'_>) -> Option<Credential> {
     let (cluster, fingerprint) = (section.required("cluster", str::parse), section.required("fingerprint", str::parse));
     let role = section.value("role", str::parse).unwrap_or(ClusterRole::Guest);
     let administrator = section.value("administrator", boolean).unwrap_or(false);
-    let silence_secs = section.value("silence", silence).unwrap_or(SILENCE_DEFAULT).as_secs();
+    let silence_secs = section.value("silence", parse_silence_timeout).unwrap_or(SILENCE_DEFAULT).as_secs();
     Some(Credential {
         cluster: cluster?,
         fingerprint: fingerprint?,
@@ -104,13 +108,13 @@ fn credential(section: &mut ConfigSection<'_>) -> Option<Credential> {
     })
 }
 
-fn rule(section: &mut ConfigSection<'_>) -> Option<(ExportScope, BTreeSet<ClusterName>)> {
+fn read_export_rule(section: &mut ConfigSection<'_>) -> Option<(ExportScope, BTreeSet<ClusterName>)> {
     let scope = section.required("scope", str::parse);
     section.refuse_empty_list("clusters");
     if !section.has("clusters") {
         section.report(section.line(), "`declare.export_rules.clusters` is missing".to_owned());
     }
-    scope.zip(clusters(section, "clusters"))
+    scope.zip(read_clusters(section, "clusters"))
 }
 
 #[cfg(test)]

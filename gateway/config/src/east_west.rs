@@ -81,7 +81,7 @@ impl fmt::Display for EastWestConfig {
     }
 }
 
-pub(super) fn advertise(top: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Option<Advertise> {
+pub(super) fn read_advertise(top: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Option<Advertise> {
     let port = listen.map_or(EAST_WEST_PORT, |listen| listen.east_west.port());
     let host = |text: &str| {
         let host = HostPort::with_default_port(text, port).map_err(|error| error.to_string())?;
@@ -105,7 +105,7 @@ pub(super) fn advertise(top: &mut ConfigSection<'_>, listen: Option<&Listen>) ->
 
 pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Option<&Advertise>) -> EastWestConfig {
     let has_proxy = section.has("proxy");
-    let proxy = section.value("proxy", proxy_url);
+    let proxy = section.value("proxy", parse_proxy_url);
     let proxy_credentials = section.value("proxy_credentials", |text| match text {
         "" => Err("the path is empty"),
         _ if !has_proxy => Err("proxy credentials require `east_west.proxy`: set it, or remove this line"),
@@ -114,7 +114,9 @@ pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Opti
     let relay = section.value("relay", boolean).unwrap_or(true);
     let has_no_address = advertise.is_some_and(|advertise| advertise.0.is_empty());
     let relayed = section.value("relayed", |text| match boolean(text)? {
-        false if has_no_address => Err("`relayed: false` with `advertise: []` makes this gateway unreachable: remove either setting"),
+        false if has_no_address => {
+            Err("`relayed: false` with `advertise: []` makes this gateway unreachable: remove either setting")
+        }
         relayed => Ok(relayed),
     });
     let sidecars = section.value("sidecars", |text| match text {
@@ -127,9 +129,11 @@ pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Opti
 }
 
 /// Parses the URL of an HTTP proxy. Errors never quote `text`, which may contain a password.
-fn proxy_url(text: &str) -> Result<ProxyUrl, &'static str> {
+fn parse_proxy_url(text: &str) -> Result<ProxyUrl, &'static str> {
     if text.contains('@') {
-        return Err("the URL must not contain USER:PASSWORD: put it in the file named by `east_west.proxy_credentials`");
+        return Err(
+            "the URL must not contain USER:PASSWORD: put it in the file named by `east_west.proxy_credentials`",
+        );
     }
     let host = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let host = HostPort::with_default_port(host, 80);

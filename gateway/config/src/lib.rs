@@ -359,7 +359,7 @@ impl GatewayConfig {
     /// # Errors
     /// Every problem of the file; a file that cannot be read has its one problem at line 1.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        Self::load_in(None, file)
+        Self::load_for_pod(None, file)
     }
 
     /// Like [`load`](Self::load), but `pod` supplies the gateway's name and address, which the file omits because all
@@ -367,11 +367,11 @@ impl GatewayConfig {
     ///
     /// # Errors
     /// Every problem of the file, as for [`load`](Self::load).
-    pub fn load_in(pod: Option<&GatewayPod>, file: &Path) -> Result<Self, ConfigError> {
+    pub fn load_for_pod(pod: Option<&GatewayPod>, file: &Path) -> Result<Self, ConfigError> {
         let fail = |problems| ConfigError { file: file.to_owned(), problems };
         let text = read_text(file).map_err(|problem| fail(vec![problem]))?;
         let base = file.parent().unwrap_or(Path::new(""));
-        read::read(&text, base, pod).map_err(fail)
+        read::parse_config(&text, base, pod).map_err(fail)
     }
 
     /// Validates the text of a file in the directory `base`.
@@ -379,7 +379,7 @@ impl GatewayConfig {
     /// # Errors
     /// Every problem of the text, by line.
     pub fn parse(text: &str, base: &Path) -> Result<Self, Vec<ConfigProblem>> {
-        read::read(text, base, None)
+        read::parse_config(text, base, None)
     }
 
     /// Returns the gateway's federation, cluster and locality.
@@ -391,7 +391,7 @@ impl GatewayConfig {
     /// Returns the gateway's identity, given the bound east-west address. Names are not resolved.
     #[must_use]
     pub fn gateway_name(&self, bound: SocketAddr) -> GatewayName {
-        let hosts = self.advertised(bound);
+        let hosts = self.advertised_hosts(bound);
         let GatewayAddresses { east_west, advertised } =
             GatewayAddresses::new(hosts.iter().find_map(HostPort::address), hosts);
         GatewayName {
@@ -420,7 +420,7 @@ impl GatewayConfig {
 
     /// Returns the east-west names and addresses to advertise, given the bound address.
     #[must_use]
-    pub fn advertised(&self, bound: SocketAddr) -> Vec<HostPort> {
+    pub fn advertised_hosts(&self, bound: SocketAddr) -> Vec<HostPort> {
         self.advertise.as_ref().map_or_else(|| vec![bound.into()], |advertise| advertise.0.clone())
     }
 

@@ -53,7 +53,7 @@ pub struct ObjectSettings {
     pub ingress_services: Option<IngressSharing>,
     /// The fields that a Gateway in an untrusted namespace may set on its generated Service, such as
     /// `annotations/NAME`.
-    #[serde(serialize_with = "as_texts")]
+    #[serde(serialize_with = "serialize_patterns")]
     pub ingress_team_fields: Vec<Pattern>,
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,7 +66,7 @@ pub struct ObjectSettings {
 impl ObjectSettings {
     /// Returns the callers that are trusted to forward the identity of the original client.
     #[must_use]
-    pub fn forwarders(&self) -> TrustedForwarders {
+    pub fn trusted_forwarders(&self) -> TrustedForwarders {
         TrustedForwarders { namespaces: self.trusted_namespaces.clone(), clusters: self.trusted_clusters.clone() }
     }
 }
@@ -75,12 +75,12 @@ pub(super) fn read(top: &mut ConfigSection<'_>, base: &Path, source: Option<&Cat
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
     ObjectSettings {
         plugins: top.scalar("plugins", path).map_or_else(|| base.join("plugins"), |plugins| plugins.value),
-        plugin_memory: plugin_memory(top, source),
-        trusted_namespaces: trusted_namespaces(top, source),
+        plugin_memory: read_plugin_memory(top, source),
+        trusted_namespaces: read_trusted_namespaces(top, source),
         trusted_clusters: read_trusted_list(top, "trusted_clusters").unwrap_or_default(),
-        aliases: aliases(top),
+        aliases: read_aliases(top),
         ingress_services: top.scalar("ingress_services", sharing).map(|sharing| sharing.value),
-        ingress_team_fields: team_fields(top),
+        ingress_team_fields: read_team_fields(top),
         fetch_hosts: top
             .list("fetch_hosts", FETCH_HOSTS_MAX, str::parse)
             .map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
@@ -88,7 +88,7 @@ pub(super) fn read(top: &mut ConfigSection<'_>, base: &Path, source: Option<&Cat
     }
 }
 
-fn team_fields(top: &mut ConfigSection<'_>) -> Vec<Pattern> {
+fn read_team_fields(top: &mut ConfigSection<'_>) -> Vec<Pattern> {
     let field = |text: &str| {
         let is_known = text == "*" || ["annotations/", "labels/", "spec/"].iter().any(|part| text.starts_with(part));
         let pattern = Pattern::of_texts(text).ok().filter(|_| is_known);
@@ -98,7 +98,7 @@ fn team_fields(top: &mut ConfigSection<'_>) -> Vec<Pattern> {
     fields.into_iter().map(|field| field.value).collect()
 }
 
-fn as_texts<S: Serializer>(patterns: &[Pattern], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_patterns<S: Serializer>(patterns: &[Pattern], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(patterns.iter().map(ToString::to_string))
 }
 
@@ -111,7 +111,7 @@ fn sharing(text: &str) -> Result<IngressSharing, &'static str> {
     }
 }
 
-fn aliases(top: &mut ConfigSection<'_>) -> Aliases {
+fn read_aliases(top: &mut ConfigSection<'_>) -> Aliases {
     let domain = |text: &str| match text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-')) {
         true if !text.is_empty() => Ok(text.to_owned()),
         _ => Err("write a trust domain, such as corp.example.com"),
@@ -127,7 +127,7 @@ fn aliases(top: &mut ConfigSection<'_>) -> Aliases {
     }
 }
 
-fn plugin_memory(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
+fn read_plugin_memory(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
     let amount = |text: &str| match size::parse(text) {
         Ok(bytes) if (PLUGIN_MEMORY_MIN..=MEMORY_MAX).contains(&bytes.get()) => Ok(bytes),
         Ok(_) => Err(format!(
@@ -142,7 +142,7 @@ fn plugin_memory(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) ->
 }
 
 /// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
-fn trusted_namespaces(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
+fn read_trusted_namespaces(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
     let is_shared = matches!(source, Some(CatalogSource::Api(_)));
     read_trusted_list(top, "trusted_namespaces").unwrap_or(if is_shared {
         TrustedSet::default()

@@ -31,7 +31,7 @@ pub struct ExtensionProviders(pub BTreeMap<String, Arc<ExternalAuthorizer>>);
 
 pub(super) fn read(top: &mut ConfigSection<'_>) -> ExtensionProviders {
     let mut providers = BTreeMap::new();
-    for provider in top.sections("extensionProviders", PROVIDERS_MAX, provider).into_iter().flatten() {
+    for provider in top.sections("extensionProviders", PROVIDERS_MAX, read_provider).into_iter().flatten() {
         let (line, name, authorizer) = provider;
         if providers.insert(name.clone(), Arc::new(authorizer)).is_some() {
             top.report(line, format!("`extensionProviders`: {name:?} is there twice: keep one"));
@@ -40,14 +40,14 @@ pub(super) fn read(top: &mut ConfigSection<'_>) -> ExtensionProviders {
     ExtensionProviders(providers)
 }
 
-fn provider(section: &mut ConfigSection<'_>) -> Option<(u64, String, ExternalAuthorizer)> {
+fn read_provider(section: &mut ConfigSection<'_>) -> Option<(u64, String, ExternalAuthorizer)> {
     let name = section.required("name", |text| match text {
         "" => Err("the name is empty"),
         name => Ok(name.to_owned()),
     });
     let has = ["envoyExtAuthzHttp", "envoyExtAuthzGrpc"].map(|kind| section.has(kind));
-    let http = section.optional_section("envoyExtAuthzHttp", |section| authorizer(section, true));
-    let grpc = section.optional_section("envoyExtAuthzGrpc", |section| authorizer(section, false));
+    let http = section.optional_section("envoyExtAuthzHttp", |section| read_authorizer(section, true));
+    let grpc = section.optional_section("envoyExtAuthzGrpc", |section| read_authorizer(section, false));
     if has[0] == has[1] {
         let message = "`extensionProviders`: a provider has either envoyExtAuthzHttp or envoyExtAuthzGrpc";
         section.report(section.line(), message.to_owned());
@@ -55,7 +55,7 @@ fn provider(section: &mut ConfigSection<'_>) -> Option<(u64, String, ExternalAut
     Some((section.line(), name?, http.or(grpc)?))
 }
 
-fn authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<ExternalAuthorizer> {
+fn read_authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<ExternalAuthorizer> {
     let service = section.required("service", service);
     let port = section.required("port", |text| match text.parse() {
         Ok(port) if port > 0 => Ok(port),
@@ -67,10 +67,10 @@ fn authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<External
         Ok(status) if (400..600).contains(&status) => Ok(status),
         _ => Err("the HTTP status must be 400 to 599"),
     });
-    let body = section.optional_section("includeRequestBodyInCheck", body_check);
+    let body = section.optional_section("includeRequestBodyInCheck", read_body_check);
     Some(ExternalAuthorizer {
         body,
-        protocol: if is_http { CheckProtocol::Http(http_check(section)) } else { CheckProtocol::Grpc },
+        protocol: if is_http { CheckProtocol::Http(read_http_check(section)) } else { CheckProtocol::Grpc },
         service: service?,
         port: port?,
         timeout: timeout.map_or(TIMEOUT_DEFAULT, |timeout| timeout.value),
@@ -79,7 +79,7 @@ fn authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<External
     })
 }
 
-fn body_check(section: &mut ConfigSection<'_>) -> Option<BodyCheck> {
+fn read_body_check(section: &mut ConfigSection<'_>) -> Option<BodyCheck> {
     let max_len = section.required("maxRequestBytes", |text| match text.parse() {
         Ok(len @ 1..=BODY_MAX) => Ok(len),
         _ => Err(format!("use 1 to {BODY_MAX}")),
@@ -89,7 +89,7 @@ fn body_check(section: &mut ConfigSection<'_>) -> Option<BodyCheck> {
     Some(BodyCheck { max_len: max_len?, allow_partial, as_bytes })
 }
 
-fn http_check(section: &mut ConfigSection<'_>) -> HttpCheck {
+fn read_http_check(section: &mut ConfigSection<'_>) -> HttpCheck {
     let mut patterns = |name: &'static str| -> Vec<Pattern> {
         let read = |text: &str| Pattern::of_texts(&text.to_ascii_lowercase());
         let found = section.list(name, HEADERS_MAX, read).unwrap_or_default();

@@ -17,7 +17,7 @@ use isthmus_settings::limits::{
     ClientLimits, DRAIN_TIMEOUT_DEFAULT, DRAIN_TIMEOUT_MAX, IDLE_TIMEOUT_DEFAULT, PUBLIC_CONNECTIONS_MAX,
     SOCKET_PATH_BYTES_MAX, private_networks, uid_identifies_one_user,
 };
-use isthmus_settings::section::{self, ConfigSection, Dialect, add_missing};
+use isthmus_settings::section::{self, ConfigSection, Dialect, add_missing_fields};
 use isthmus_settings::tree::{ConfigProblem, ConfigValue, Located};
 
 use super::{
@@ -44,44 +44,48 @@ const STREAM_IDLE_MIN: Duration = Duration::from_secs(1);
 const STREAM_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads the text of a file in the directory `base`. `pod` supplies values that the file omits.
-pub(super) fn read(text: &str, base: &Path, pod: Option<&GatewayPod>) -> Result<GatewayConfig, Vec<ConfigProblem>> {
+pub(super) fn parse_config(
+    text: &str,
+    base: &Path,
+    pod: Option<&GatewayPod>,
+) -> Result<GatewayConfig, Vec<ConfigProblem>> {
     let of_pod = |pod: &GatewayPod| [("gateway", pod.name.to_string()), ("address", pod.ip.to_string())];
-    let add = |root: &mut ConfigValue| add_missing(root, pod.into_iter().flat_map(of_pod));
-    section::read(Dialect::Gateway, text, add, |top| gateway(top, base))
+    let add = |root: &mut ConfigValue| add_missing_fields(root, pod.into_iter().flat_map(of_pod));
+    section::read(Dialect::Gateway, text, add, |top| read_gateway(top, base))
 }
 
-fn gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfig> {
+fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfig> {
     let (federation, cluster) = (top.required("federation", str::parse), top.required("cluster", str::parse));
     let gateway = top.scalar("gateway", str::parse).map(|name| name.value).or_else(|| "gw-1".parse().ok());
     let locality = top.required("locality", str::parse);
     let found = top.scalar("found", boolean).is_some_and(|found| found.value);
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
-    let (data_dir, source) = (top.required("data_dir", path), source(top, path));
+    let (data_dir, source) = (top.required("data_dir", path), read_catalog_source(top, path));
     let objects = objects::read(top, base, source.as_ref());
-    let listen = listen(top);
+    let listen = read_listen(top);
     // In Kubernetes, the listeners of Gateways are an ingress too.
     let takes_requests = top.has("ingress") || matches!(source, Some(CatalogSource::Api(_)));
-    let proxy_protocol = top.section("proxy_protocol", |section| proxy_protocol(section, takes_requests));
-    let control_socket = top.optional_section("control_socket", |section| control_socket(section, base));
-    let advertise = east_west::advertise(top, listen.as_ref());
+    let proxy_protocol = top.section("proxy_protocol", |section| read_proxy_protocol(section, takes_requests));
+    let control_socket = top.optional_section("control_socket", |section| read_control_socket(section, base));
+    let advertise = east_west::read_advertise(top, listen.as_ref());
     let east_west = top.section("east_west", |section| east_west::read(section, base, advertise.as_ref()));
-    let vip_range = vip_range(top, source.as_ref(), &own_addresses(listen.as_ref(), advertise.as_ref()));
-    let vip_port = vip_port(top, vip_range, listen.as_ref());
-    let opaque_ports = opaque_ports(top);
-    let ingress = top.optional_section("ingress", |section| ingress(section, base, listen.as_ref()));
-    let client_limits = top.section("client_limits", client_limits);
+    let vip_range = read_vip_range(top, source.as_ref(), &own_addresses(listen.as_ref(), advertise.as_ref()));
+    let vip_port = read_vip_port(top, vip_range, listen.as_ref());
+    let opaque_ports = read_opaque_ports(top);
+    let ingress = top.optional_section("ingress", |section| read_ingress(section, base, listen.as_ref()));
+    let client_limits = top.section("client_limits", read_client_limits);
     let trusted = top.list("trusted_proxies", NETWORKS_MAX, proxy).unwrap_or_default();
-    let egress_sources = clients(top, "egress_sources");
+    let egress_sources = read_client_networks(top, "egress_sources");
     let pod_networks = top.section("pod_networks", |section| section.entries(NODES_MAX, network, str::parse));
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
-    let (dns, providers) = (top.section("dns", |section| dns(section, listen.as_ref())), providers::read(top));
+    let (dns, providers) = (top.section("dns", |section| read_dns(section, listen.as_ref())), providers::read(top));
     let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
     let (tracing, prometheus) = (telemetry::read_tracing(top), telemetry::read_prometheus(top));
     let backup = top.optional_section("backup", |section| backup::read(section, base, data_dir.as_ref()));
     let ttl = top.value("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
-    let (raft, join) = (top.section("raft", timing::raft), top.section("join", timing::join));
+    let (raft, join) = (top.section("raft", timing::read_raft), top.section("join", timing::read_join));
     let declare = top.optional_section("declare", declare::read);
     let drain = top.value("drain", within(Duration::ZERO, DRAIN_TIMEOUT_MAX));
     Some(GatewayConfig {
@@ -125,7 +129,10 @@ fn gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfig> {
 }
 
 /// Reads `manifests` or `source`, of which exactly one must be set.
-fn source(top: &mut ConfigSection<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static str>) -> Option<CatalogSource> {
+fn read_catalog_source(
+    top: &mut ConfigSection<'_>,
+    path: impl Fn(&str) -> Result<PathBuf, &'static str>,
+) -> Option<CatalogSource> {
     if !top.has("source") {
         let manifests = top.required("manifests", path).map(CatalogSource::Manifests);
         // Reading `source` adds it to the known fields that error messages list.
@@ -173,23 +180,23 @@ struct ListenerDefaults {
     loopback_only: bool,
 }
 
-const fn listener(name: &'static str, port: u16) -> ListenerDefaults {
+const fn listener_defaults(name: &'static str, port: u16) -> ListenerDefaults {
     ListenerDefaults { name, port, loopback_only: false }
 }
 
-fn listen(top: &mut ConfigSection<'_>) -> Option<Listen> {
+fn read_listen(top: &mut ConfigSection<'_>) -> Option<Listen> {
     let base = top.scalar("address", str::parse::<IpAddr>);
     let base = base.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.value);
     top.section("listen", |section| {
         let mut taken: Vec<(&'static str, SocketAddr)> = Vec::new();
         let mut bind = |listener: ListenerDefaults| bind(section, &listener, base, &mut taken);
-        let east_west = bind(listener("east_west", east_west::EAST_WEST_PORT));
-        let dns = bind(listener("dns", 15053));
-        let control = bind(listener("control", 15012));
-        let egress = bind(listener("egress", 15001));
+        let east_west = bind(listener_defaults("east_west", east_west::EAST_WEST_PORT));
+        let dns = bind(listener_defaults("dns", 15053));
+        let control = bind(listener_defaults("control", 15012));
+        let egress = bind(listener_defaults("egress", 15001));
         let admin = bind(ListenerDefaults { name: "admin", port: 15000, loopback_only: true });
-        let metrics = bind(listener("metrics", 15020));
-        let readiness = bind(listener("readiness", 15021));
+        let metrics = bind(listener_defaults("metrics", 15020));
+        let readiness = bind(listener_defaults("readiness", 15021));
         Some(Listen {
             east_west: east_west?,
             dns: dns?,
@@ -235,7 +242,7 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() != 0 && one.port() == other.port() && overlap
 }
 
-fn control_socket(section: &mut ConfigSection<'_>, base: &Path) -> Option<ControlSocketConfig> {
+fn read_control_socket(section: &mut ConfigSection<'_>, base: &Path) -> Option<ControlSocketConfig> {
     let path = section.required("path", |text| {
         let path = base.join(text);
         if text.is_empty() {
@@ -307,7 +314,7 @@ fn proxy(text: &str) -> Result<IpNet, String> {
 }
 
 /// Reads the per-client limits, which may be as high as a listener's total.
-fn client_limits(section: &mut ConfigSection<'_>) -> ClientLimits {
+fn read_client_limits(section: &mut ConfigSection<'_>) -> ClientLimits {
     let most = PUBLIC_CONNECTIONS_MAX;
     let mut number = |name, default| {
         let found = section.scalar(name, |text| match text.parse() {
@@ -320,7 +327,7 @@ fn client_limits(section: &mut ConfigSection<'_>) -> ClientLimits {
     ClientLimits { connections: number("connections", connections), requests: number("requests", requests) }
 }
 
-fn proxy_protocol(section: &mut ConfigSection<'_>, has_ingress: bool) -> ProxyProtocol {
+fn read_proxy_protocol(section: &mut ConfigSection<'_>, has_ingress: bool) -> ProxyProtocol {
     let mut listed = |listener| section.list(listener, NETWORKS_MAX, proxy).unwrap_or_default();
     let (east_west, ingress) = (listed("east_west"), listed("ingress"));
     if let Some(first) = ingress.first().filter(|_| !has_ingress) {
@@ -331,7 +338,7 @@ fn proxy_protocol(section: &mut ConfigSection<'_>, has_ingress: bool) -> ProxyPr
     ProxyProtocol { east_west: networks(east_west), ingress: networks(ingress) }
 }
 
-fn vip_range(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>, own: &[IpAddr]) -> Option<IpNet> {
+fn read_vip_range(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>, own: &[IpAddr]) -> Option<IpNet> {
     if top.has("vip_range") && matches!(source, Some(CatalogSource::Api(_))) {
         top.report(top.line(), "`vip_range` cannot be used with `source: kubernetes`: remove it".to_owned());
     }
@@ -349,7 +356,7 @@ fn vip_range(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>, own: &
     found.map(|found| found.value)
 }
 
-fn vip_port(top: &mut ConfigSection<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
+fn read_vip_port(top: &mut ConfigSection<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
     top.value("vip_port", |text| {
         let port = text.parse::<NonZeroU16>().map_err(|_| "write a port, such as 15003")?.get();
         range.ok_or("this setting needs a `vip_range`")?;
@@ -359,7 +366,7 @@ fn vip_port(top: &mut ConfigSection<'_>, range: Option<IpNet>, listen: Option<&L
 }
 
 /// Reads `ingress`. It needs addresses of its own, because the gateway's other listeners are not public.
-fn ingress(section: &mut ConfigSection<'_>, base: &Path, listen: Option<&Listen>) -> Option<Ingress> {
+fn read_ingress(section: &mut ConfigSection<'_>, base: &Path, listen: Option<&Listen>) -> Option<Ingress> {
     let taken: Vec<(&'static str, SocketAddr)> = listen.into_iter().flat_map(Listen::all).collect();
     let free = |port: u16| {
         let taken = taken.clone();
@@ -391,7 +398,7 @@ fn ingress(section: &mut ConfigSection<'_>, base: &Path, listen: Option<&Listen>
     Some(Ingress { gateway, https, http, certificates: certificates?, stream_idle_timeout, tls13_only, health_path })
 }
 
-fn opaque_ports(top: &mut ConfigSection<'_>) -> BTreeSet<u16> {
+fn read_opaque_ports(top: &mut ConfigSection<'_>) -> BTreeSet<u16> {
     let port = |text: &str| match text.parse() {
         Ok(port) if port > 0 => Ok(port),
         _ => Err(format!("{text:?} is not a port: write a number from 1 to 65535")),
@@ -400,7 +407,7 @@ fn opaque_ports(top: &mut ConfigSection<'_>) -> BTreeSet<u16> {
     given.map_or(OPAQUE_PORTS.into(), |given| given.into_iter().map(|port| port.value).collect())
 }
 
-fn dns(section: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Dns {
+fn read_dns(section: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Dns {
     let upstream = |text: &str| {
         let upstream = address(53)(text)?;
         if listen.is_some_and(|listen| is_own_dns(upstream, listen)) {
@@ -410,13 +417,13 @@ fn dns(section: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Dns {
         if dialable { Ok(upstream) } else { Err(format!("{text} is not the address of a resolver")) }
     };
     let upstreams = section.list("upstreams", UPSTREAMS_MAX, upstream).unwrap_or_default();
-    let forward_for = clients(section, "forward_for");
+    let forward_for = read_client_networks(section, "forward_for");
     let configure = section.scalar("configure", boolean).is_none_or(|configure| configure.value);
     Dns { upstreams: upstreams.into_iter().map(|upstream| upstream.value).collect(), forward_for, configure }
 }
 
 /// Reads a list of client networks. The default is the private networks.
-fn clients(section: &mut ConfigSection<'_>, field: &'static str) -> Vec<IpNet> {
+fn read_client_networks(section: &mut ConfigSection<'_>, field: &'static str) -> Vec<IpNet> {
     let listed = section.list(field, NETWORKS_MAX, network);
     listed.map_or_else(private_networks, |listed| listed.into_iter().map(|client| client.value).collect())
 }

@@ -1,4 +1,4 @@
-//! The sections `raft` and `join`, which are mostly timeouts.
+//! The sections `read_raft` and `join`, which are mostly timeouts.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const SNAPSHOT_RATE_MAX: NonZeroU64 = NonZeroU64::new(10 << 30).expect("not zero
 /// A bound on the other timeouts, to catch a wrong unit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-pub(super) fn raft(section: &mut ConfigSection<'_>) -> RaftConfig {
+pub(super) fn read_raft(section: &mut ConfigSection<'_>) -> RaftConfig {
     let default = RaftConfig::default();
     let line = section.line();
     let mut timing =
@@ -67,7 +67,7 @@ pub(super) fn raft(section: &mut ConfigSection<'_>) -> RaftConfig {
     }
 }
 
-pub(super) fn join(section: &mut ConfigSection<'_>) -> Join {
+pub(super) fn read_join(section: &mut ConfigSection<'_>) -> Join {
     let default = Join::default();
     let peers = section.list("peers", CONTACTS_MAX, |text| HostPort::with_default_port(text, EAST_WEST_PORT));
     let peers = peers.into_iter().flatten().map(|peer| peer.value).collect();

@@ -63,7 +63,7 @@ fn describe_paths() -> String {
 
 /// Returns the settings of `context`, with the proxy that applies, and its user's name.
 /// A pod's own API server is dialed directly.
-pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> {
+pub(crate) fn load_config(context: Option<&str>) -> anyhow::Result<(Config, String)> {
     let mut all = read_merged()?;
     let Some(name) = context.map(str::to_owned).or(all.current_context.take()) else {
         ensure!(is_in_pod(), "there is no current context in {}", describe_paths());
@@ -88,7 +88,7 @@ pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> 
 }
 
 /// Returns the file that defines `user`, and the settings of its `auth-provider`.
-pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String>)> {
+pub(crate) fn find_auth_provider(user: &str) -> Option<(PathBuf, HashMap<String, String>)> {
     read_files().flatten().find_map(|(path, file)| {
         let user = file.auth_infos.into_iter().find(|known| known.name == user)?;
         Some((path, user.auth_info?.auth_provider?.config))

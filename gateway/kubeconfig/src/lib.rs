@@ -50,17 +50,17 @@ impl KubeCluster {
     ///
     /// # Errors
     /// When the kubeconfig is invalid, or has no such context.
-    pub fn find(context: Option<&str>) -> anyhow::Result<Arc<Self>> {
-        files::config(context).map(Self::new)
+    pub fn for_context(context: Option<&str>) -> anyhow::Result<Arc<Self>> {
+        files::load_config(context).map(Self::new)
     }
 
     /// Finds the default cluster, for a controller. Disables the retries of `kube`, which would hide refused requests
     /// for minutes. A controller retries by itself and reports its failures.
     ///
     /// # Errors
-    /// As for [`find`](Self::find).
+    /// As for [`for_context`](Self::for_context).
     pub fn for_controller(read_timeout: Duration) -> anyhow::Result<Arc<Self>> {
-        let (mut config, user) = files::config(None)?;
+        let (mut config, user) = files::load_config(None)?;
         (config.read_timeout, config.default_retry) = (Some(read_timeout), false);
         Ok(Self::new((config, user)))
     }
@@ -93,7 +93,7 @@ impl KubeCluster {
         }
         let mut config = self.config.clone();
         let expires_at = Box::pin(login::resolve(&self.user, &mut config.auth_info)).await?;
-        Ok(session.insert(Arc::new(KubeSession { client: transport::client(&config)?, expires_at })).clone())
+        Ok(session.insert(Arc::new(KubeSession { client: transport::build_client(&config)?, expires_at })).clone())
     }
 
     /// Sends a request. After a 401, logs in again and retries once, because the credential may have been revoked or

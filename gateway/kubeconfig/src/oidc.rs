@@ -35,23 +35,23 @@ type OidcConfig = HashMap<String, String>;
 /// Returns a valid ID token of `user`, and its expiry. The settings are read anew for each login,
 /// because kubectl refreshes them too.
 pub(crate) async fn id_token(user: &str) -> anyhow::Result<(String, Timestamp)> {
-    let read = || files::provider_of(user).with_context(|| format!("the kubeconfig has no user {user:?}"));
-    let _turn = lock(&read()?.0).await;
+    let read = || files::find_auth_provider(user).with_context(|| format!("the kubeconfig has no user {user:?}"));
+    let _turn = lock_directory_of(&read()?.0).await;
     let (file, settings) = read()?;
-    let with_expiry = |token: &String| Some((token.clone(), expiry(token)?));
+    let with_expiry = |token: &String| Some((token.clone(), token_expiry(token)?));
     if let Some(valid) = settings.get("id-token").and_then(with_expiry).filter(|(_, end)| Timestamp::now() < *end) {
         return Ok(valid);
     }
     let cannot_save = || format!("cannot save new tokens in {}", file.display());
     // Check that the file is writable before using the refresh token, because the new token must be saved.
     OpenOptions::new().append(true).open(&file).with_context(cannot_save)?;
-    let tokens = refresh(&settings).await?;
-    save(&file, &settings, &tokens).with_context(cannot_save)?;
+    let tokens = refresh_tokens(&settings).await?;
+    save_tokens(&file, &settings, &tokens).with_context(cannot_save)?;
     with_expiry(&tokens.id_token).context("the provider's ID token has no `exp`")
 }
 
 /// Keeps other commands from spending the same refresh token. The lock is on the directory, because the file is replaced.
-async fn lock(file: &Path) -> Option<File> {
+async fn lock_directory_of(file: &Path) -> Option<File> {
     let directory = File::open(file.canonicalize().ok()?.parent()?).ok()?;
     tokio::task::spawn_blocking(move || directory.lock().ok().map(|()| directory)).await.ok()?
 }
@@ -67,14 +67,14 @@ struct OidcTokens {
     refresh_token: Option<String>,
 }
 
-fn expiry(token: &str) -> Option<Timestamp> {
+fn token_expiry(token: &str) -> Option<Timestamp> {
     let claims = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.trim_end_matches('=').as_bytes()).ok()?;
     let seconds = serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_f64()?;
     Timestamp::from_second((seconds as i64).saturating_sub(EXPIRY_MARGIN_SECS)).ok()
 }
 
 /// Redeems the refresh token (RFC 6749 §6).
-async fn refresh(settings: &OidcConfig) -> anyhow::Result<OidcTokens> {
+async fn refresh_tokens(settings: &OidcConfig) -> anyhow::Result<OidcTokens> {
     let field = |name: &str| settings.get(name).with_context(|| format!("the kubeconfig has no `{name}`"));
     let (token, client) = (field("refresh-token")?, field("client-id")?);
     let discovery = format!("{}/.well-known/openid-configuration", field("idp-issuer-url")?.trim_end_matches('/'));
@@ -97,8 +97,8 @@ async fn request_json<T: DeserializeOwned>(settings: &OidcConfig, request: Reque
     let (scheme, authority) =
         url.scheme().zip(url.authority()).with_context(|| format!("{url} is not an absolute URL"))?;
     let mut config = Config::new(format!("{scheme}://{authority}").parse::<Uri>()?);
-    (config.proxy_url, config.root_cert) = (proxy::from_environment(&url)?, authorities(settings)?);
-    let client = transport::client(&config)?;
+    (config.proxy_url, config.root_cert) = (proxy::from_environment(&url)?, ca_certificates(settings)?);
+    let client = transport::build_client(&config)?;
     let exchange = async {
         let response = client.send(request.map(Into::into)).await?;
         ensure!(response.status().is_success(), "the OIDC provider answered {}", response.status());
@@ -109,7 +109,7 @@ async fn request_json<T: DeserializeOwned>(settings: &OidcConfig, request: Reque
 }
 
 /// Returns the provider's CA certificates, or `None` to use the system's trust store.
-fn authorities(settings: &OidcConfig) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
+fn ca_certificates(settings: &OidcConfig) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
     let [data, file] = ["idp-certificate-authority-data", "idp-certificate-authority"]
         .map(|name| settings.get(name).map(String::as_str));
     let certificates = |pem: Vec<u8>| CertificateDer::pem_slice_iter(&pem).flatten().map(|one| one.to_vec()).collect();
@@ -117,7 +117,7 @@ fn authorities(settings: &OidcConfig) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
 }
 
 /// Replaces the tokens in the file's text, which keeps its comments and relative paths.
-fn save(file: &Path, old: &OidcConfig, new: &OidcTokens) -> anyhow::Result<()> {
+fn save_tokens(file: &Path, old: &OidcConfig, new: &OidcTokens) -> anyhow::Result<()> {
     let file = file.canonicalize()?;
     let mut text = fs::read_to_string(&file)?;
     for (key, new) in [("id-token", Some(&new.id_token)), ("refresh-token", new.refresh_token.as_ref())] {

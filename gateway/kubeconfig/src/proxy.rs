@@ -21,7 +21,7 @@ pub(crate) fn from_environment(server: &Uri) -> anyhow::Result<Option<Uri>> {
 }
 
 /// The port of `url`, or the default of its scheme.
-pub(crate) fn port(url: &Uri) -> u16 {
+pub(crate) fn port_or_default(url: &Uri) -> u16 {
     url.port_u16().unwrap_or(match url.scheme_str() {
         Some("https") => 443,
         Some("socks5" | "socks5h") => 1080,
@@ -29,7 +29,7 @@ pub(crate) fn port(url: &Uri) -> u16 {
     })
 }
 
-fn address(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
@@ -37,20 +37,23 @@ fn address(host: &str) -> Option<IpAddr> {
 fn is_exempt(server: &Uri, no_proxy: &str) -> bool {
     let host = server.host().unwrap_or_default().to_lowercase();
     host == "localhost"
-        || address(&host).is_some_and(|address| address.is_loopback())
-        || no_proxy.to_lowercase().split(',').any(|entry| matches(entry.trim(), &host, port(server)))
+        || parse_ip(&host).is_some_and(|address| address.is_loopback())
+        || no_proxy
+            .to_lowercase()
+            .split(',')
+            .any(|entry| matches_no_proxy(entry.trim(), &host, port_or_default(server)))
 }
 
 /// Whether an entry of `NO_PROXY` matches. Invalid entries match nothing.
-fn matches(entry: &str, host: &str, port: u16) -> bool {
+fn matches_no_proxy(entry: &str, host: &str, port: u16) -> bool {
     if let Ok(network) = entry.parse::<IpNet>() {
-        return address(host).is_some_and(|address| network.contains(&address));
+        return parse_ip(host).is_some_and(|address| network.contains(&address));
     }
-    let name = entry.strip_suffix(&format!(":{port}")).filter(|_| address(entry).is_none()).unwrap_or(entry);
+    let name = entry.strip_suffix(&format!(":{port}")).filter(|_| parse_ip(entry).is_none()).unwrap_or(entry);
     let is_below = |domain: &str| !domain.is_empty() && host.ends_with(&format!(".{domain}"));
-    match (address(host), name.strip_prefix("*.").or(name.strip_prefix('.'))) {
+    match (parse_ip(host), name.strip_prefix("*.").or(name.strip_prefix('.'))) {
         _ if entry == "*" => true,
-        (Some(host), _) => address(name) == Some(host),
+        (Some(host), _) => parse_ip(name) == Some(host),
         (None, Some(domain)) => is_below(domain),
         (None, None) => host == name || is_below(name),
     }

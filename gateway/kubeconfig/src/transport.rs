@@ -25,7 +25,7 @@ use crate::files::data_or_file;
 use crate::proxy;
 
 /// Returns a client for `config`, whose login has been resolved.
-pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
+pub(crate) fn build_client(config: &Config) -> anyhow::Result<Client> {
     let proxy = config.proxy_url.as_ref().map(|url| {
         let proxy = Matcher::builder().all(url.to_string()).build().intercept(&config.cluster_url);
         let proxy = proxy.filter(|_| !matches!(url.scheme_str(), Some("socks4" | "socks4a")));
@@ -81,7 +81,7 @@ where
     C::Response: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let without_tls =
-        |url: &Uri| format!("http://{}:{}", url.host().unwrap_or_default(), proxy::port(url)).parse::<Uri>();
+        |url: &Uri| format!("http://{}:{}", url.host().unwrap_or_default(), proxy::port_or_default(url)).parse::<Uri>();
     let server = without_tls(&server)?;
     let Some(proxy) = proxy else { return first_hop.oneshot(server).await };
     let opened = if matches!(proxy.uri().scheme_str(), Some("http" | "https")) {

@@ -98,7 +98,7 @@ impl MetadataKind {
 
 impl AllowedValues {
     /// Describes the valid values, unless `value` is one of them.
-    fn expected(self, value: &str) -> Option<String> {
+    fn expected_values_if_invalid(self, value: &str) -> Option<String> {
         let mut entries = value.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let (is_valid, expected) = match self {
             Parsed => return None,
@@ -128,8 +128,9 @@ impl AllowedValues {
 /// Checks the metadata of an object of the API server.
 pub(crate) fn check_object(kind: &str, metadata: &ObjectMeta) -> Vec<String> {
     let fields = [(Label, &metadata.labels), (Annotation, &metadata.annotations)].into_iter();
-    let found = fields
-        .flat_map(|(field, all)| all.iter().flatten().filter_map(move |(key, value)| check(kind, field, key, value)));
+    let found = fields.flat_map(|(field, all)| {
+        all.iter().flatten().filter_map(move |(key, value)| check_entry(kind, field, key, value))
+    });
     found.take(FINDINGS_MAX).collect()
 }
 
@@ -149,7 +150,8 @@ pub(crate) fn check_manifest(manifest: &Value) -> Vec<FieldError> {
         let entries = manifest.pointer(&pointer(place)).and_then(Value::as_object).into_iter().flatten();
         let entries = entries.filter(|(key, _)| of_pods.is_none_or(|all| all.get(key).is_none()));
         let errors = entries.filter_map(|(key, value)| {
-            let reason = check(kind, field, key, &value.as_str().map_or_else(|| value.to_string(), str::to_owned))?;
+            let reason =
+                check_entry(kind, field, key, &value.as_str().map_or_else(|| value.to_string(), str::to_owned))?;
             let path = pointer(place).split('/').skip(1).chain([key.as_str()]).map(str::to_owned).collect();
             Some(FieldError { path, ..FieldError::about(key, reason) })
         });
@@ -160,7 +162,7 @@ pub(crate) fn check_manifest(manifest: &Value) -> Vec<FieldError> {
 
 /// Returns a message on why a label or annotation has no effect and how to correct it, or `None` if there is no
 /// mistake.
-fn check(kind: &str, field: MetadataKind, key: &str, value: &str) -> Option<String> {
+fn check_entry(kind: &str, field: MetadataKind, key: &str, value: &str) -> Option<String> {
     let (prefix, name) = key.split_once('/').filter(|_| key.len() <= KEY_LEN_MAX)?;
     let is_near = || {
         prefix.len().abs_diff(PREFIX.len()) <= PREFIX_TYPOS_MAX
@@ -184,7 +186,9 @@ fn check(kind: &str, field: MetadataKind, key: &str, value: &str) -> Option<Stri
     let is_in_place = *its_field == field && kinds.contains(&kind);
     let home = format!("the {}s of the {}", its_field.name(), kinds.join(" or ").replace("Pod", "pod template"));
     Some(match (prefix == PREFIX && *nearest == name, is_in_place) {
-        (true, true) => format!("{subject}: {value:?} is not supported: write {}", values.expected(value)?),
+        (true, true) => {
+            format!("{subject}: {value:?} is not supported: write {}", values.expected_values_if_invalid(value)?)
+        }
         (true, false) => format!("{subject} has no effect here: it belongs in {home}"),
         (false, true) => format!("{subject} is not known and has no effect: did you mean {PREFIX}/{nearest}?"),
         (false, false) => {
@@ -217,7 +221,7 @@ mod tests {
             ("Pod", Annotation, "isthmus.dev/skip-outbound-cidrs", "10.0/8", "fd00::/8\""),
             ("Pod", Annotation, "isthmus.dev/sidecar-memory", "64MB", "64Mi"),
         ] {
-            let found = check(kind, field, key, value).unwrap_or_default();
+            let found = check_entry(kind, field, key, value).unwrap_or_default();
             assert!(found.ends_with(advice), "{key}: {found}");
         }
     }

@@ -75,7 +75,7 @@ pub(crate) fn build<'a>(
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
     let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
     objects.iter().for_each(|(key, object)| services.mark_changed(key, [None, Some(object)]));
-    services.join_changed(&mut catalog.services, &PodRecords::new(), &TrustedNamespaces::All, |key| {
+    services.rebuild_changed_services(&mut catalog.services, &PodRecords::new(), &TrustedNamespaces::All, |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
     });
     let mut errors: Vec<_> = services.into_errors().collect();

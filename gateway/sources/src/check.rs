@@ -89,13 +89,13 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
             let mut see = |line: u32, manifest: &Value| {
                 let Some(object) = target(manifest) else { return };
                 if references.len() < REFERENCES_MAX {
-                    references.extend(needed(&format!("{name}:{line}"), &object, manifest));
+                    references.extend(find_references(&format!("{name}:{line}"), &object, manifest));
                 }
                 present.insert(object);
             };
             let reading = match tool_file(path) {
                 Some(kind) => ParsedFile { foreign: vec![kind.to_owned()], ..ParsedFile::default() },
-                None => document::read_each(name, &bytes, rules, Some(&mut see)),
+                None => document::read_with_visitor(name, &bytes, rules, Some(&mut see)),
             };
             reading.foreign.into_iter().for_each(|kind| *foreign.entry(kind).or_default() += 1);
             reading.problems
@@ -136,7 +136,7 @@ fn target(manifest: &Value) -> Option<ObjectIdentity> {
 }
 
 /// Returns the references of `from` to other objects.
-fn needed(place: &str, from: &ObjectIdentity, manifest: &Value) -> Vec<CrossReference> {
+fn find_references(place: &str, from: &ObjectIdentity, manifest: &Value) -> Vec<CrossReference> {
     let reference = |to, port| CrossReference { place: place.to_owned(), from: from.clone(), to, port };
     if from.kind == "ServiceExport" {
         return vec![reference(

@@ -74,14 +74,14 @@ impl ParsedFile {
 
 /// Parses a file. Never fails: problems are listed in the [`ParsedFile`].
 pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile {
-    read_each(file, bytes, rules, None)
+    read_with_visitor(file, bytes, rules, None)
 }
 
 /// A callback that receives each manifest, of any kind, with the line of its name.
 type See<'a> = &'a mut dyn FnMut(u32, &Value);
 
 /// Like [`read`], but also passes each manifest to `see`.
-pub(crate) fn read_each<'a>(
+pub(crate) fn read_with_visitor<'a>(
     file: &'a str,
     bytes: &[u8],
     rules: &'a ReadOptions,
@@ -251,7 +251,7 @@ impl Reader<'_> {
             Err((line, reason)) => {
                 self.parsed.unreadable = true;
                 let other = format!("this is not valid YAML: {reason}");
-                let (line, reason) = salvage::common_cause(chunk).unwrap_or((line, &other));
+                let (line, reason) = salvage::find_common_mistake(chunk).unwrap_or((line, &other));
                 self.report(ProblemSeverity::Error, Some(line), None, &FieldError::new(reason));
                 self.keep_salvaged(&salvage::salvage_manifest(chunk));
                 true
@@ -274,7 +274,7 @@ impl Reader<'_> {
         if let (Some(see), Some(name)) = (&mut self.on_manifest, manifest["metadata"]["name"].as_str()) {
             see(chunk.line_naming(name), manifest);
         }
-        let subject = object::subject(manifest);
+        let subject = object::classify_manifest(manifest);
         for remark in annotations::check_manifest(manifest) {
             let key = if let Ok(ManifestClass::Known(key)) = &subject { Some(key.clone()) } else { None };
             self.report(ProblemSeverity::Warning, Some(chunk.line_of(&remark)), key, &remark);
@@ -306,7 +306,7 @@ impl Reader<'_> {
             }
             Ok(ManifestClass::Broken(key, remark)) => {
                 self.report(ProblemSeverity::Error, Some(chunk.line_of(&remark)), Some(key.clone()), &remark);
-                self.keep_broken(key, manifest);
+                self.record_invalid_object(key, manifest);
             }
             Err(remark) => {
                 self.report_unreadable(chunk, &remark);
@@ -329,7 +329,7 @@ impl Reader<'_> {
         let line = chunk.line_of(remark);
         // Error messages escape the values that they quote, so look for the escaped non-breaking space.
         let quotes_nbsp = remark.reason.contains(r"\u{a0}");
-        let cause = salvage::common_cause(chunk).filter(|(at, _)| key.is_none() || *at == line || quotes_nbsp);
+        let cause = salvage::find_common_mistake(chunk).filter(|(at, _)| key.is_none() || *at == line || quotes_nbsp);
         match cause {
             Some((line, reason)) => self.report(ProblemSeverity::Error, Some(line), key, &FieldError::new(reason)),
             None => self.report(ProblemSeverity::Error, Some(line), key, remark),
@@ -339,7 +339,7 @@ impl Reader<'_> {
     /// Closes what a document selects, if it seems to be a policy.
     fn keep_salvaged(&mut self, manifest: &Value) {
         if let Some(key) = fallback::key(manifest, self.file) {
-            self.keep_broken(key, manifest);
+            self.record_invalid_object(key, manifest);
         }
     }
 
@@ -357,12 +357,12 @@ impl Reader<'_> {
             }
             Err(remark) => {
                 self.report_error(chunk, Some(key.clone()), &remark);
-                self.keep_broken(key, manifest);
+                self.record_invalid_object(key, manifest);
             }
         }
     }
 
-    fn keep_broken(&mut self, key: ObjectKey, manifest: &Value) {
+    fn record_invalid_object(&mut self, key: ObjectKey, manifest: &Value) {
         let object = fallback::of(&key, manifest, self.rules);
         self.parsed.broken.insert(key, object);
     }

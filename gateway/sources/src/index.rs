@@ -110,7 +110,7 @@ impl FileIndex {
         for accepted in reading.accepted {
             let key = &accepted.key;
             let room = old.held.contains_key(key) || new.held.contains_key(key) || self.try_count_object(key);
-            hold(&mut new, file, accepted, room);
+            insert_object(&mut new, file, accepted, room);
         }
         let mut lost = false;
         for (key, held) in &old.held {
@@ -191,16 +191,16 @@ impl FileIndex {
     }
 
     /// Decides, for each object in a changed file, which file's definition applies. Returns the objects that changed.
-    pub(crate) fn merge(&mut self) -> Vec<(ObjectKey, ObjectVersions)> {
+    pub(crate) fn merge_changed(&mut self) -> Vec<(ObjectKey, ObjectVersions)> {
         let touched = std::mem::take(&mut self.touched);
         let merged = touched.into_iter().filter_map(|key| {
-            let versions = self.merge_one(&key);
+            let versions = self.merge_object(&key);
             (versions[0] != versions[1]).then_some((key, versions))
         });
         merged.collect()
     }
 
-    fn merge_one(&mut self, key: &ObjectKey) -> ObjectVersions {
+    fn merge_object(&mut self, key: &ObjectKey) -> ObjectVersions {
         self.conflicts.remove(key);
         let Some(merged) = self.merged.get_mut(key) else { return [None, None] };
         let before = merged.used.take().map(|placed| placed.object);
@@ -252,12 +252,12 @@ fn problem(file: &str, line: u32, key: &ObjectKey, reason: String) -> Problem {
     Problem { line: Some(line), object: Some(key.clone()), ..Problem::of_file(file, &reason) }
 }
 
-fn hold(new: &mut FileObjects, file: &str, accepted: ValidObject, room: bool) {
+fn insert_object(new: &mut FileObjects, file: &str, accepted: ValidObject, has_room: bool) {
     let ValidObject { key, line, object } = accepted;
     if let Some(first) = new.held.get(&key) {
         let reason = format!("it is in this file at line {} too, and that one is used", first.line);
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));
-    } else if room {
+    } else if has_room {
         new.held.insert(key, ObjectDefinition { object, line, claimed: true, in_force: false, is_fallback: false });
     } else {
         let reason = format!("it is not used: {}", shares::limit_message(&key.namespace));

@@ -55,7 +55,7 @@ pub fn read(text: &str) -> Result<Vec<Jwk>, KeysError> {
     let (mut keys, mut last) = (Vec::new(), "it is empty".to_owned());
     for key in set.keys.into_iter().filter(|key| key.purpose.as_deref().is_none_or(|purpose| purpose == "sig")) {
         let is_short = |text: &Option<String>| text.as_ref().is_none_or(|text| text.len() <= TEXT_LEN_MAX);
-        match public_key(&key) {
+        match parse_public_key(&key) {
             Ok(_) if !is_short(&key.kid) || !is_short(&key.alg) => {
                 last = format!("`kid` or `alg` of a key is longer than {TEXT_LEN_MAX} bytes");
             }
@@ -66,7 +66,7 @@ pub fn read(text: &str) -> Result<Vec<Jwk>, KeysError> {
     if keys.is_empty() { Err(KeysError::NoKey(last)) } else { Ok(keys) }
 }
 
-fn public_key(key: &RawJwk) -> Result<PublicKey, String> {
+fn parse_public_key(key: &RawJwk) -> Result<PublicKey, String> {
     let number = |name: &str, text: &Option<String>, length: std::ops::RangeInclusive<usize>| {
         let text = text.as_deref().unwrap_or_default().trim_end_matches('=');
         let is_valid = BASE64URL_NOPAD.decode(text.as_bytes()).is_ok_and(|bytes| length.contains(&bytes.len()));

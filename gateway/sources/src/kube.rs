@@ -25,7 +25,7 @@ pub use attachment::{Detached, detached};
 use gateways::IngressKind;
 pub use gateways::{
     CLAIMS_ANNOTATION, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing,
-    PROTOCOL_CONFLICT, SERVES_ANNOTATION, SHARED_SERVICE, claims_of, name_in_istio, of_istio, of_set,
+    PROTOCOL_CONFLICT, SERVES_ANNOTATION, SHARED_SERVICE, listener_claims, name_in_istio, of_istio, of_set,
 };
 pub use imports::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
@@ -155,13 +155,13 @@ impl Following {
             .with_previous_catalog(before);
         let watcher = KubeWatcher { client, options, changes };
         for kind in CUSTOM {
-            let watching = watcher.clone().watch_custom(kind, has_any(before, kind));
+            let watching = watcher.clone().watch_custom_kind(kind, has_any(before, kind));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
         for part in IngressKind::ALL {
             let is_of_part = |gateway: &IngressGateway| gateway.parent.is_some() == (part == IngressKind::ListenerSet);
             let mut own = before.gateways.iter().filter(|(name, _)| name_in_istio(name).is_none());
-            let watching = watcher.clone().ingress(part, own.any(|(_, gateway)| is_of_part(gateway)));
+            let watching = watcher.clone().watch_ingress_kind(part, own.any(|(_, gateway)| is_of_part(gateway)));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_services()));
@@ -198,11 +198,11 @@ impl Following {
         while !self.awaited.is_empty()
             && let Some(change) = self.changed.recv().await
         {
-            self.take(change);
+            self.apply_update(change);
         }
     }
 
-    fn take(&mut self, change: IndexUpdate) {
+    fn apply_update(&mut self, change: IndexUpdate) {
         match &change {
             IndexUpdate::ListEnds(watched) => drop(self.awaited.remove(watched)),
             IndexUpdate::Failed(watched, Some(reason))
@@ -229,10 +229,10 @@ impl Following {
     /// Applies the next change and any that follow immediately. Returns `false` if the channel is closed.
     async fn gather(&mut self) -> bool {
         let Some(change) = self.changed.recv().await else { return false };
-        self.take(change);
+        self.apply_update(change);
         sleep(GATHER_INTERVAL).await;
         while let Ok(change) = self.changed.try_recv() {
-            self.take(change);
+            self.apply_update(change);
         }
         true
     }

@@ -58,7 +58,7 @@ pub use kube::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, CLAIMS_ANNOTATION, CONTROLLER, ClusterSurvey, Detached,
     GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS, INVALID_PARAMETERS,
     ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES_ANNOTATION, SHARED_SERVICE, SIDECAR_LABEL,
-    claims_of, detached, name_in_istio, of_istio, of_set,
+    detached, listener_claims, name_in_istio, of_istio, of_set,
 };
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};

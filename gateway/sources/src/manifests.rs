@@ -41,14 +41,14 @@ impl Manifests {
     /// Returns the current catalog, as the same `Arc` while nothing changes, and the problems of the manifests.
     pub(crate) fn build_catalog(&mut self) -> (Arc<LocalCatalog>, Problems) {
         let mut rules_changed = false;
-        for (key, versions) in self.index.merge() {
+        for (key, versions) in self.index.merge_changed() {
             self.services.mark_changed(&key, versions.each_ref().map(Option::as_deref));
             rules_changed |= !key.kind.is_of_service();
         }
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, PodRecords::new());
         // One team writes the directory, so all addresses in it are trusted.
-        self.services.join_changed(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
+        self.services.rebuild_changed_services(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
         });
         let objects = index.objects().map(|(key, placed)| (key, &*placed.object));

@@ -60,7 +60,7 @@ pub(crate) use istio_sidecar::IstioSidecar;
 pub use istio_sidecar::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 #[cfg(test)]
 pub(crate) use kinds::CATALOG_KINDS;
-pub(crate) use kinds::served;
+pub(crate) use kinds::group_kind_versions;
 use manifest::typed;
 
 pub(crate) use manifest::{Manifest, drop_nulls};
@@ -75,7 +75,7 @@ pub(crate) use service::ServiceRecord;
 pub(crate) use service_entry::EntryRecord;
 pub(crate) use service_export::ExportRecord;
 pub(crate) use sidecar::SidecarRecord;
-pub(crate) use subject::{ManifestClass, subject};
+pub(crate) use subject::{ManifestClass, classify_manifest};
 pub(crate) use target::{LabelSelector, PolicySelector, Waypoint};
 pub(crate) use telemetry::TelemetryRecord;
 pub(crate) use wasm_plugin::PluginRecord;
@@ -365,7 +365,9 @@ pub(crate) fn check(
             workload_entry::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::WorkloadEntry)
         }
         ConfigMap => Ok(Object::ConfigMap(backend_tls::authorities(manifest).unwrap_or_default().to_owned())),
-        Secret => wasm_plugin::logins(manifest).map(Object::Secret).ok_or_else(|| FieldError::new("the Secret has no readable .dockerconfigjson")),
+        Secret => wasm_plugin::logins(manifest)
+            .map(Object::Secret)
+            .ok_or_else(|| FieldError::new("the Secret has no readable .dockerconfigjson")),
         ReferenceGrant => reference_grant::convert(typed(manifest, warnings)?).map(Object::ReferenceGrant),
         ServiceEntry => {
             service_entry::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::ServiceEntry)

@@ -170,14 +170,14 @@ impl Scanner {
                 problems.push(PROBLEMS_MAX, Problem::of_file(&file.name, &reason));
                 continue;
             }
-            self.read(&file, now, first);
+            self.refresh_file(&file, now, first);
         }
         names.sort_unstable();
         names
     }
 
     /// Reads a file if it changed or its grace period has ended.
-    fn read(&mut self, file: &ManifestFile, now: Instant, first: bool) {
+    fn refresh_file(&mut self, file: &ManifestFile, now: Instant, first: bool) {
         let known = self.known.entry(file.name.clone()).or_default();
         let settled = first || known.is_due(now);
         if known.stamp == Some(file.stamp) && !known.is_due(now) {

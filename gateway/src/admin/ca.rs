@@ -27,7 +27,7 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
     if let Some(root) = under_way(&reading.registry) {
         return already_started(root, next.as_ref());
     }
-    let root = next_root::make(&reading, &state.opening_key, next.clone())?;
+    let root = next_root::build_root(&reading, &state.opening_key, next.clone())?;
     let key = root.key;
     match state.proposals.propose(Command::StartRotation { root }).await {
         Ok(_) => {
@@ -64,7 +64,7 @@ fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::Rot
 
 /// Advances the rotation to its next phase. Fences the clusters that have not completed the current phase; the request
 /// must list them all, except absent guests, which are skipped.
-async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, AdminError> {
+async fn advance_rotation(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, AdminError> {
     let api::Advance { root, from, fence } = request;
     let missing = state.read(SystemTime::now().into()).pending_clusters(&root, from);
     let (absent, missing): (Vec<_>, Vec<_>) =
@@ -93,7 +93,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
     if let Some(replica) = state.replica.as_ref().filter(|_| !absent.is_empty()) {
         let gateways = absent.iter().flat_map(|cluster| &cluster.gateways).filter(|gateway| !gateway.done);
         let nodes = gateways.map(|gateway| gateway.node).collect();
-        replica.skip_guests(root, nodes).await?;
+        replica.skip_guests_in_rotation(root, nodes).await?;
     }
     let outcome = state.proposals.propose(Command::AdvanceRotation { root, from }).await?;
     let done = match from {

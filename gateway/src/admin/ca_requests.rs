@@ -36,7 +36,7 @@ impl GatewaySnapshot {
     }
 
     /// Verifies that the root issued `signed` for a pending request, or finds that it is already imported.
-    fn judge(&self, signed: &Signed) -> Result<CheckedIssuance, AdminError> {
+    fn verify_issuance(&self, signed: &Signed) -> Result<CheckedIssuance, AdminError> {
         let refused = |message: String| AdminError::new(StatusCode::CONFLICT, message);
         let who = format!("{}/{}", signed.cluster, signed.gateway);
         let mut nodes = self.registry.nodes().iter();
@@ -78,8 +78,8 @@ fn issued_response(node: NodeId, record: &NodeRecord, changed: bool, certificate
 }
 
 /// Imports the certificates that the root signed for one gateway, and commits them to the registry.
-pub(super) async fn take(state: &AdminState, signed: &Signed) -> Result<CaIssued, AdminError> {
-    let judged = state.read(SystemTime::now().into()).judge(signed);
+pub(super) async fn import_certificates(state: &AdminState, signed: &Signed) -> Result<CaIssued, AdminError> {
+    let judged = state.read(SystemTime::now().into()).verify_issuance(signed);
     match judged.inspect_err(|error| tracing::warn!(%error, "refused certificates that an operator brought"))? {
         CheckedIssuance::Known(answer) => Ok(answer),
         CheckedIssuance::Good(command, answer) => {

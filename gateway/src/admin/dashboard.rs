@@ -38,13 +38,13 @@ fn current_snapshot(state: &AdminState) -> GatewaySnapshot {
     state.read(SystemTime::now().into())
 }
 
-fn bad(text: String) -> AdminError {
+fn bad_request(text: String) -> AdminError {
     AdminError::new(StatusCode::BAD_REQUEST, text)
 }
 
 /// Returns the events of the last 24 hours: ongoing events first, then newest first.
 async fn latest_events(state: &AdminState) -> Vec<api::Event> {
-    let mut events = super::events::of_cluster(state, 86_400_000).await;
+    let mut events = super::events::cluster_events(state, 86_400_000).await;
     events.sort_by_key(|event| (event.ended_at.is_some(), std::cmp::Reverse(event.last_at)));
     events
 }
@@ -67,9 +67,9 @@ async fn services(
     State(state): State<AdminState>,
     query: Result<Query<ServicesQuery>, QueryRejection>,
 ) -> Result<Json<api::ServiceRows>, AdminError> {
-    let Query(ServicesQuery { search, page }) = query.map_err(|rejection| bad(rejection.body_text()))?;
+    let Query(ServicesQuery { search, page }) = query.map_err(|rejection| bad_request(rejection.body_text()))?;
     let traffic = dashboard::steadied(traffic(&state, true).await);
-    Ok(Json(dashboard::services(&current_snapshot(&state), &traffic, &search, page)))
+    Ok(Json(dashboard::service_rows(&current_snapshot(&state), &traffic, &search, page)))
 }
 
 #[derive(Deserialize)]
@@ -83,8 +83,8 @@ async fn service(
     path: Result<Path<(Label, Label)>, PathRejection>,
     query: Result<Query<ServiceQuery>, QueryRejection>,
 ) -> Result<Json<api::ServicePage>, AdminError> {
-    let Path((namespace, name)) = path.map_err(|rejection| bad(rejection.body_text()))?;
-    let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad(rejection.body_text()))?;
+    let Path((namespace, name)) = path.map_err(|rejection| bad_request(rejection.body_text()))?;
+    let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad_request(rejection.body_text()))?;
     let name = ServiceName { namespace, name };
     let traffic = dashboard::steadied(traffic(&state, true).await);
     let page = dashboard::service(&current_snapshot(&state), &traffic, latest_events(&state).await, &name);
@@ -92,7 +92,7 @@ async fn service(
     let mut page = page.ok_or_else(unknown)?;
     if let Some(hours) = hours {
         let server = state.config.prometheus.as_ref().filter(|_| page.ranges.contains(&hours));
-        let server = &server.ok_or_else(|| bad(format!("`hours` must be one of {:?}", page.ranges)))?.url;
+        let server = &server.ok_or_else(|| bad_request(format!("`hours` must be one of {:?}", page.ranges)))?.url;
         let calls = calls_by_cluster(server, &name, hours).await;
         let failed = |error| AdminError::new(StatusCode::BAD_GATEWAY, format!("Prometheus at {server}: {error}"));
         page.clusters = calls.map_err(failed)?;
@@ -111,7 +111,7 @@ async fn graph(
     State(state): State<AdminState>,
     query: Result<Query<GraphQuery>, QueryRejection>,
 ) -> Result<Json<api::Graph>, AdminError> {
-    let Query(GraphQuery { namespace, minutes }) = query.map_err(|rejection| bad(rejection.body_text()))?;
+    let Query(GraphQuery { namespace, minutes }) = query.map_err(|rejection| bad_request(rejection.body_text()))?;
     let traffic = dashboard::over(traffic(&state, true).await, minutes.unwrap_or(1).into());
     Ok(Json(dashboard::graph(&traffic, namespace.as_deref())))
 }

@@ -35,7 +35,7 @@ const CONFIGURATION: [&str; 19] = [
     "raft",
 ];
 
-fn config(now: &GatewaySnapshot) -> Value {
+fn reported_config(now: &GatewaySnapshot) -> Value {
     let all = serde_json::to_value(&*now.config).unwrap_or_default();
     CONFIGURATION.into_iter().filter_map(|name| Some((name.to_owned(), all.get(name)?.clone()))).collect()
 }
@@ -47,7 +47,7 @@ pub(super) async fn answer(
 ) -> Json<Value> {
     let mut diagnosis = json!({
         "status": now.status(),
-        "config": config(&now),
+        "config": reported_config(&now),
         "clusters": now.clusters(),
         "registry": now.replicas(),
         "problems": now.problems(),

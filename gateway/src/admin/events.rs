@@ -20,9 +20,10 @@ pub(super) fn of_gateway(state: &AdminState, within_ms: u64) -> Vec<Event> {
 }
 
 /// Returns the cluster's events that are ongoing or ended within the last `within_ms` milliseconds, oldest first.
-pub(super) async fn of_cluster(state: &AdminState, within_ms: u64) -> Vec<Event> {
-    let others =
-        PeerQuery::Events { within_ms }.ask::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster).await;
+pub(super) async fn cluster_events(state: &AdminState, within_ms: u64) -> Vec<Event> {
+    let others = PeerQuery::Events { within_ms }
+        .query_gateways::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster)
+        .await;
     deduplicate(
         of_gateway(state, within_ms)
             .into_iter()

@@ -27,12 +27,13 @@ const CONCURRENT_QUERIES_MAX: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
-pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
+pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
     let now = state.read(SystemTime::now().into());
     let (registry, here) = (&now.registry, &now.config.cluster);
     let is_administrator = registry.is_administrator(here);
     let is_asked = |_, cluster: &_| cluster == here || (is_administrator && !registry.is_untrusted(cluster));
-    let (mut all, others) = tokio::join!(of_gateway(state), PeerQuery::Calls.ask::<CallExamples>(state, is_asked));
+    let (mut all, others) =
+        tokio::join!(of_gateway(state), PeerQuery::Calls.query_gateways::<CallExamples>(state, is_asked));
     let mut unheard = registry.clusters();
     unheard.retain(|cluster| {
         *cluster != here && !registry.is_untrusted(cluster) && !registry.terms_of(cluster).may_be_off

@@ -55,7 +55,8 @@ pub(super) async fn explain_call(
         .members()
         .find(|(id, node)| node.cluster == cluster && now.reach_of(**id) != Reach::Down)
         .map(|(id, _)| *id);
-    let answer = PeerQuery::Explain(Box::new(asked)).ask(&state, |id, _| Some(id) == gateway).await.entries.pop();
+    let answer =
+        PeerQuery::Explain(Box::new(asked)).query_gateways(&state, |id, _| Some(id) == gateway).await.entries.pop();
     let message =
         format!("{cluster} does not answer: it must run 0.4.0 or later, and this cluster must be an administrator");
     answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| AdminError::new(StatusCode::BAD_GATEWAY, message))
@@ -73,7 +74,7 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
     let now = state.read(SystemTime::now().into());
     let caller = ExplainedCaller::find(&now, asked, &proxies, pods);
     let dry_run_result = async {
-        let dry_run = dry_run(asked, explain::called_port(&now, asked)?.0);
+        let dry_run = build_dry_run(asked, explain::called_port(&now, asked)?.0);
         match caller.first_hop {
             OutboundHop::Sidecar => {
                 let sidecar = caller.sidecars.first().filter(|sidecar| sidecar.silent_for_ms.is_none())?;
@@ -86,7 +87,7 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
                         .await,
                 )
             }
-            OutboundHop::Direct => Some(probe_instance(explain::direct_call(&now, asked, &caller)?).await),
+            OutboundHop::Direct => Some(probe_instance(explain::simulate_direct_call(&now, asked, &caller)?).await),
         }
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
@@ -122,7 +123,7 @@ async fn probe_instance(result: DryRunResult) -> DryRunResult {
     }
 }
 
-fn dry_run(asked: &ExplainRequest, port: u16) -> DryRun {
+fn build_dry_run(asked: &ExplainRequest, port: u16) -> DryRun {
     let (ingress, subset) = match &asked.entry {
         Some(EntryPoint::Ingress { gateways, subset }) => (Some(gateways.clone()), subset.as_ref()),
         _ => (None, None),

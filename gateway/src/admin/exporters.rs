@@ -7,7 +7,7 @@ use isthmus_model::registry::outcome::Outcome;
 use super::failure::AdminError;
 use crate::state::AdminState;
 
-pub(super) async fn set(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, AdminError> {
+pub(super) async fn set_export_rule(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, AdminError> {
     let ExportRule { scope, clusters } = rule;
     let outcome = state.proposals.propose(Command::SetExporters { scope, clusters }).await?;
     Ok(ExportRuleSet { changed: outcome != Outcome::Unchanged })

@@ -41,7 +41,9 @@ pub(super) async fn run_test(
     let peer = PeerAddress::from(node);
     let why = match timeout(LINK_TEST_TIMEOUT, test_link(replica.dialer(), &peer)).await {
         Ok(Ok(tested)) => return Ok(Json(tested)),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => "the peer's version is too old; upgrade it".to_owned(),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            "the peer's version is too old; upgrade it".to_owned()
+        }
         Ok(Err(status)) => status.message().to_owned(),
         Err(_) => format!("the test did not end within {} s; the link is very slow", LINK_TEST_TIMEOUT.as_secs()),
     };

@@ -33,7 +33,7 @@ pub(super) enum PeerQuery {
 
 impl PeerQuery {
     /// Asks the other gateways that `is_asked` selects, unless they are down.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn query_gateways<T: DeserializeOwned>(
         &self,
         state: &AdminState,
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,

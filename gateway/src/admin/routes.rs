@@ -51,7 +51,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         .route("/v1/proxies", get(async |State(state): State<AdminState>| Json(traffic::proxies(&state).await)))
         .route("/v1/traffic", get(recent_calls))
         .route("/v1/plaintext", get(async |State(now): State<GatewaySnapshot>| Json(now.plaintext())))
-        .route("/v1/names", get(names))
+        .route("/v1/names", get(check_dns_names))
         .route("/v1/exporters", get(async |State(now): State<GatewaySnapshot>| Json(now.export_rules())))
         .route("/v1/config", get(async |State(now): State<GatewaySnapshot>| Json(now.config.with_absolute_paths())))
         .route("/v1/registry", get(async |State(now): State<GatewaySnapshot>| Json(now.replicas())))
@@ -79,7 +79,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/explain", post(explain::explain_call))
             .route(
                 "/v1/calls",
-                post(async |State(state): State<AdminState>| Json(examples::of_federation(&state).await)),
+                post(async |State(state): State<AdminState>| Json(examples::collect_examples(&state).await)),
             )
             .route("/v1/view", post(known::answer))
             .route("/v1/tap", post(orders::tap))
@@ -169,7 +169,7 @@ async fn status(
     if query.services {
         status.losses = Some(now.cluster_loss_impacts());
         status.ongoing =
-            Some(events::of_cluster(&state, 0).await.into_iter().filter(api::Event::affects_calls).collect());
+            Some(events::cluster_events(&state, 0).await.into_iter().filter(api::Event::affects_calls).collect());
     }
     Ok(Json(status))
 }
@@ -185,12 +185,15 @@ async fn list_events(
     query: Result<Query<EventsQuery>, QueryRejection>,
 ) -> Result<Json<api::Events>, AdminError> {
     let query = query.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
-    Ok(Json(api::Events { events: events::of_cluster(&state, query.within_ms.unwrap_or(u64::MAX)).await }))
+    Ok(Json(api::Events { events: events::cluster_events(&state, query.within_ms.unwrap_or(u64::MAX)).await }))
 }
 
-async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, AdminError> {
+async fn check_dns_names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, AdminError> {
     if state.pod.is_none() {
-        return Err(AdminError::new(StatusCode::NOT_FOUND, "cannot query cluster DNS, because this gateway is not in a pod"));
+        return Err(AdminError::new(
+            StatusCode::NOT_FOUND,
+            "cannot query cluster DNS, because this gateway is not in a pod",
+        ));
     }
     Ok(Json(api::NameLookup { failure: look_up().await.err() }))
 }
@@ -216,14 +219,14 @@ async fn set_exporters(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::ExportRuleSet>, AdminError> {
-    Ok(Json(exporters::set(&state, read_json("exporters", body)?).await?))
+    Ok(Json(exporters::set_export_rule(&state, read_json("exporters", body)?).await?))
 }
 
 async fn take_certificates(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::CaIssued>, AdminError> {
-    Ok(Json(ca_requests::take(&state, &read_json("certificates", body)?).await?))
+    Ok(Json(ca_requests::import_certificates(&state, &read_json("certificates", body)?).await?))
 }
 
 async fn revoke_token(

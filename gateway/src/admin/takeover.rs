@@ -19,8 +19,8 @@ use crate::state::{AdminState, is_offline};
 pub(super) fn routes() -> Router<AdminState> {
     Router::new()
         .route("/v1/registry/takeover", post(take_over))
-        .route("/v1/registry/takeover/plan", post(plan))
-        .route("/v1/registry/follow", post(follow))
+        .route("/v1/registry/takeover/plan", post(preview_takeover))
+        .route("/v1/registry/follow", post(follow_registry))
 }
 
 fn replica(state: &AdminState) -> Result<&Handle, AdminError> {
@@ -31,7 +31,7 @@ fn conflict_error(why: impl ToString) -> AdminError {
     AdminError::new(StatusCode::CONFLICT, why.to_string())
 }
 
-async fn plan(
+async fn preview_takeover(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::TakeoverPlan>, AdminError> {
@@ -62,11 +62,11 @@ async fn take_over(
     Ok(Json(api::RegistryChoice { cluster: state.config.cluster.clone() }))
 }
 
-async fn follow(
+async fn follow_registry(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RegistryChoice>, AdminError> {
     let choice: api::RegistryChoice = read_json("choice", body)?;
-    replica(&state)?.follow(choice.cluster.clone()).await.map_err(conflict_error)?;
+    replica(&state)?.follow_registry_of(choice.cluster.clone()).await.map_err(conflict_error)?;
     Ok(Json(choice))
 }

@@ -71,7 +71,7 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
 
 /// Refuses join tokens while no gateway has an address that other clusters can reach.
 fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), AdminError> {
-    let (own, present) = (reading.status.node, state.paths.addresses().borrow().clone());
+    let (own, present) = (reading.status.node, state.paths.watch_own_addresses().borrow().clone());
     // A founding gateway in a pod first registers its pod IP, so use a registered address only if it is still current.
     let is_outdated = |id: &NodeId, node: &NodeRecord| {
         let is_present = |present: &GatewayAddresses| present.east_west == node.east_west;
@@ -141,8 +141,8 @@ fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Resul
     }
 }
 
-fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, AdminError> {
-    let own = &reading.config.cluster;
+fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, AdminError> {
+    let own = &snapshot.config.cluster;
     let (cluster, grant, role, ttl_max) = match request.grant {
         api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces, may_be_off }) => {
             if cluster.is_none() && region.is_none() {
@@ -151,7 +151,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
             }
             let mut invitation = Invitation {
                 cluster: cluster.clone(),
-                binds_region: region.is_some() && reading.all_gateways_support(TERMS),
+                binds_region: region.is_some() && snapshot.all_gateways_support(TERMS),
                 region,
                 from,
                 uses,
@@ -160,7 +160,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
                 may_be_off,
                 ..Invitation::default()
             };
-            let role = resolve_role(reading, &mut invitation)?;
+            let role = resolve_role(snapshot, &mut invitation)?;
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
         api::Grant::Workload { workload } => {
@@ -176,20 +176,20 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
         let message = "this gateway has not received the registry yet: see `isthmus status` for the registry";
         AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     };
-    let federation = reading.registry.federation().ok_or_else(no_federation)?;
-    let root = shown_root(&reading.registry, reading.status.node).unwrap_or(federation.trust.issuer().key);
+    let federation = snapshot.registry.federation().ok_or_else(no_federation)?;
+    let root = shown_root(&snapshot.registry, snapshot.status.node).unwrap_or(federation.trust.issuer().key);
     let contacts = match &grant {
-        Grant::Join { .. } => newcomer_contacts(&reading.registry, reading.status.node, &root),
-        Grant::Workload { .. } => control_contacts(reading, &root),
+        Grant::Join { .. } => newcomer_contacts(&snapshot.registry, snapshot.status.node, &root),
+        Grant::Workload { .. } => control_contacts(snapshot, &root),
     };
     let token = BearerToken::mint(federation.domain.clone(), cluster, contacts, root);
     // The registry checks a join token's expiry against its own clock, so add the amount by which that clock is ahead.
-    let lead = reading.registry_time_ahead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
-    if let Some(problem) = reading.clock_problem().filter(|_| lead > CLOCK_CORRECTION_MAX) {
+    let lead = snapshot.registry_time_ahead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
+    if let Some(problem) = snapshot.clock_problem().filter(|_| lead > CLOCK_CORRECTION_MAX) {
         return Err(AdminError::new(StatusCode::CONFLICT, problem.reason));
     }
-    let expires_at = reading.now.saturating_add(lead + ttl);
-    let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), reading.config.gateway.clone());
+    let expires_at = snapshot.now.saturating_add(lead + ttl);
+    let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), snapshot.config.gateway.clone());
     let command = Command::MintToken { id, secret_hash, grant, expires_at, gateway, root };
     Ok(Minted { token, command, expires_at, role })
 }
@@ -217,14 +217,14 @@ fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<Hos
 
 /// Returns the addresses that a sidecar tries, in order: this gateway, then others of its cluster that present the same
 /// root.
-fn control_contacts(reading: &GatewaySnapshot, root: &Digest) -> Vec<HostPort> {
-    let shows = |id: &NodeId| shown_root(&reading.registry, *id).is_some_and(|shown| shown == *root);
-    let others = reading
+fn control_contacts(snapshot: &GatewaySnapshot, root: &Digest) -> Vec<HostPort> {
+    let shows = |id: &NodeId| shown_root(&snapshot.registry, *id).is_some_and(|shown| shown == *root);
+    let others = snapshot
         .registry
         .members()
-        .filter(|(id, node)| **id != reading.status.node && node.cluster == reading.config.cluster && shows(id));
+        .filter(|(id, node)| **id != snapshot.status.node && node.cluster == snapshot.config.cluster && shows(id));
     let others = others.filter_map(|(_, node)| node.control);
-    reading.config.control_contact().into_iter().chain(others).map(HostPort::from).take(CONTACTS_MAX).collect()
+    snapshot.config.control_contact().into_iter().chain(others).map(HostPort::from).take(CONTACTS_MAX).collect()
 }
 
 impl GatewaySnapshot {

@@ -30,7 +30,7 @@ pub(super) async fn enroll(
 ) -> anyhow::Result<EnrolledGateway> {
     let data = DataDir::open(&config.data_dir)?;
     data.adopt_next_membership()?;
-    if let Some(member) = member::resume(&config.gateway_name(east_west), &data)? {
+    if let Some(member) = member::load_enrollment(&config.gateway_name(east_west), &data)? {
         if join.is_some() {
             tracing::info!(
                 "this gateway is a member already; the token is not needed, unless the federation refuses it"
@@ -42,17 +42,18 @@ pub(super) async fn enroll(
     let directory = config.data_dir.display();
     match (join, pod) {
         (Some(token), _) => {
-            let joined = join_with(token, (&name, &data), config, connector).await;
+            let joined = join_with_token(token, (&name, &data), config, connector).await;
             joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
         }
         (None, Some(pod)) => Ok(pod.enroll((&name, &data), config, connector, EnrollMethods::Any).await?),
         (None, None) if config.found => {
             let peer =
-                member::find_peer(&name, &config.join.peers, config.join.timeouts(), &connector.for_join()).await;
+                member::find_peer(&name, &config.join.peers, config.join.timeouts(), &connector.join_connectors())
+                    .await;
             if let Some(peer) = peer {
                 anyhow::bail!("cannot found the federation, because it exists at {peer}: join with --join @FILE");
             }
-            member::found(&name, &data).context("cannot found the federation")
+            member::found_federation(&name, &data).context("cannot found the federation")
         }
         (None, None) if data.founding_request().exists() => anyhow::bail!(
             "founding needs the signature of the offline root: continue with `isthmus init --signed FILE`"
@@ -67,7 +68,7 @@ pub(super) async fn enroll(
 
 /// Joins with a token. If the token is a credential (it lists no contacts), retries until the credential becomes
 /// usable.
-async fn join_with(
+async fn join_with_token(
     token: BearerToken,
     (name, data): (&GatewayName, &DataDir),
     config: &GatewayConfig,
@@ -76,7 +77,7 @@ async fn join_with(
     let is_credential = token.contacts.is_empty() && !config.join.peers.is_empty();
     let token = config.join.with_peers(token);
     loop {
-        match member::join(name, data, &token, config.join.timeouts(), &connector.for_join()).await {
+        match member::join(name, data, &token, config.join.timeouts(), &connector.join_connectors()).await {
             Err(error) if is_credential && error.may_succeed_later() => {
                 tracing::warn!("the credential is not usable yet: {error}")
             }
@@ -136,17 +137,17 @@ async fn try_rejoin(
         true => means == EnrollMethods::TokenOrCredential,
         false => !registry.token(&token.id).is_ok_and(|known| known.redemptions.iter().any(|used| used.node == own)),
     };
-    let (connector, data) = (GatewayConnector::new(config), || DataDir::open(&config.data_dir)?.next_membership());
+    let (connector, data) = (GatewayConnector::new(config), || DataDir::open(&config.data_dir)?.open_next_membership());
     let name = newcomer_name(config, config.listen.east_west, &connector).await;
     match (token.filter(is_meant), &state.pod) {
-        (Some(token), _) => join_with(token.clone(), (&name, &data()?), config, &connector).await,
+        (Some(token), _) => join_with_token(token.clone(), (&name, &data()?), config, &connector).await,
         (None, Some(pod)) => pod.enroll((&name, &data()?), config, &connector, means).await,
         (None, None) => std::future::pending().await,
     }
 }
 
 async fn newcomer_name(config: &GatewayConfig, east_west: SocketAddr, connector: &GatewayConnector) -> GatewayName {
-    let (name, advertised) = (config.gateway_name(east_west), config.advertised(east_west));
+    let (name, advertised) = (config.gateway_name(east_west), config.advertised_hosts(east_west));
     let first = first_address(&advertised, None, connector.allows_loopback).await;
     GatewayName { east_west: first.unwrap_or(name.east_west), ..name }
 }

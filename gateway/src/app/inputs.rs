@@ -41,7 +41,7 @@ const CATALOG_FILE: &str = "catalog.json";
 pub(super) fn bind_east_west(config: &GatewayConfig, is_in_pod: bool) -> Result<EastWestListener, BindError> {
     let load_balancers = LoadBalancers::new(&config.proxy_protocol.east_west, "proxy_protocol.east_west");
     let listener = EastWestListener::bind(config.listen.east_west, load_balancers)?;
-    Ok(if config.has_no_address() && !is_in_pod { listener.closed() } else { listener })
+    Ok(if config.has_no_address() && !is_in_pod { listener.with_port_closed() } else { listener })
 }
 
 pub(super) fn replica_options(
@@ -56,9 +56,9 @@ pub(super) fn replica_options(
         voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
         return_within: config.join.return_within,
-        connect: connector.direct(),
+        connect: connector.direct_connector(),
         siblings: pod.map(|pod| pod.siblings.clone()),
-        discovered_addresses: Some(paths.addresses()),
+        discovered_addresses: Some(paths.watch_own_addresses()),
         ..ReplicaOptions::default()
     }
 }
@@ -74,7 +74,7 @@ pub(super) fn readmission_paths(
     } else {
         connector.clone().without_environment_proxy()
     };
-    Ok(PeerDialOptions { connectors: connector.for_join(), peers: config.join.peers.clone() })
+    Ok(PeerDialOptions { connectors: connector.join_connectors(), peers: config.join.peers.clone() })
 }
 
 pub(super) type SharedWatch<T> = watch::Receiver<Arc<T>>;
@@ -96,11 +96,11 @@ pub(super) fn view_inputs(
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
         has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
         has_brownout_failover: config.brownout_failover,
-        forwarders: Arc::new(config.objects.forwarders()),
+        forwarders: Arc::new(config.objects.trusted_forwarders()),
         registry: handle.registry(),
         catalog: catalog.clone(),
         peers: peers.clone(),
-        targets: paths.targets(),
+        targets: paths.watch_dial_targets(),
         health,
         status: handle.status(),
     })

@@ -40,7 +40,7 @@ impl GatewayContext {
             Attacher::new(handle.dialer().clone(), connector.clone(), self.plane.identity(), self.shutdown.clone());
         let advertised = AdvertisedHosts {
             hosts: pod.map_or_else(
-                || watch::channel(Some(config.advertised(east_west))).1,
+                || watch::channel(Some(config.advertised_hosts(east_west))).1,
                 |pod| pod.external_addresses.clone(),
             ),
             is_configured: config.advertise.is_some(),
@@ -64,7 +64,7 @@ impl GatewayContext {
             peers.clone(),
             paths.clone(),
         ));
-        self.spawn(roles::confirm(handle.clone(), peers.clone(), paths.clone()));
+        self.spawn(roles::confirm_pending_roles(handle.clone(), peers.clone(), paths.clone()));
         self.spawn(relay.clone().disconnect_former_members());
         let known = (peers.clone(), paths.clone());
         let outbound = Outbound::new(&settings, self.sources.clone(), known, (connector, relay.clone()), metrics);

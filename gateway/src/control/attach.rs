@@ -403,11 +403,8 @@ impl control_server::Control for ControlService {
             },
         };
         let (outgoing, stream) = mpsc::channel(WAITING_MAX);
-        let client = ControlPeer {
-            presented,
-            proof: caller::connection_proof(&request),
-            address: caller::source_address(&request),
-        };
+        let client =
+            ControlPeer { presented, proof: caller::caller_state(&request), address: caller::source_address(&request) };
         let inputs = self.0.clone();
         let incoming = request.into_inner();
         tokio::spawn(async move {
@@ -425,7 +422,7 @@ impl control_server::Control for ControlService {
         let (parts, stream) = mpsc::channel(1);
         let (inputs, request) = (self.0.clone(), request.into_inner());
         tokio::spawn(async move {
-            if let Err(status) = module::send(&inputs, &request, &parts).await {
+            if let Err(status) = module::stream_module(&inputs, &request, &parts).await {
                 let _ = parts.send(Err(status)).await;
             }
         });

@@ -69,7 +69,9 @@ pub(super) fn authenticate(
         }
         PresentedCredential::User(uid) => {
             let workload = users.get(&uid).cloned().ok_or_else(|| {
-                Status::permission_denied(format!("user {uid} is not mapped to a workload: see `control_socket.workloads`"))
+                Status::permission_denied(format!(
+                    "user {uid} is not mapped to a workload: see `control_socket.workloads`"
+                ))
             })?;
             Ok((workload, SidecarCredential::User))
         }

@@ -12,7 +12,7 @@ use isthmus_proxy::DataPlane;
 use isthmus_proxy::metrics::{Direction, FailureReason};
 use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
 use isthmus_proxy::net::handshake;
-use isthmus_proxy::net::preface::{OpeningError, Preface, usable};
+use isthmus_proxy::net::preface::{OpeningError, Preface, ok_or_count_failure};
 use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
 use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::mpsc;
@@ -63,7 +63,7 @@ impl ControlListener {
                 let mut opening = Preface::new(&mut stream, handshake::HANDSHAKE_WITHIN);
                 let name = match pending.unless_evicted(opening.server_name(), &shutdown, metrics).await? {
                     Err(OpeningError::NoSni) => String::new(),
-                    read => usable(read, FailureReason::Tls, peer, metrics)?,
+                    read => ok_or_count_failure(read, FailureReason::Tls, peer, metrics)?,
                 };
                 let read = opening.rest();
                 let cluster = remote_cluster_of_sni(&name, &plane.view().site);

@@ -13,7 +13,11 @@ const PART_LEN: usize = 256 * 1024;
 pub(super) type ChunkSender = mpsc::Sender<Result<ModulePart, Status>>;
 
 /// Streams a Wasm module to an attached sidecar.
-pub(super) async fn send(inputs: &ControlContext, request: &ModuleRequest, chunks: &ChunkSender) -> Result<(), Status> {
+pub(super) async fn stream_module(
+    inputs: &ControlContext,
+    request: &ModuleRequest,
+    chunks: &ChunkSender,
+) -> Result<(), Status> {
     if !inputs.attached.has_ticket(&request.ticket) {
         return Err(Status::unauthenticated("unknown ticket: no attached sidecar has it"));
     }

@@ -146,7 +146,7 @@ fn record_report(inputs: &ControlContext, identity: &SpiffeId, report: &Report) 
     let calls: Result<Vec<_>, _> = report.calls.iter().map(decode_calls).collect();
     let calls = calls.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let calls = calls.into_iter().map(|(edge, tally)| restrict_to_identity(identity, edge, tally));
-    inputs.live.record(&identity.to_string(), Duration::from_millis(report.covers), calls);
+    inputs.live.record_calls(&identity.to_string(), Duration::from_millis(report.covers), calls);
     Ok(())
 }
 
@@ -163,7 +163,10 @@ fn exchange_results(
     let tenant =
         workload.as_ref().map(|one| one.namespace.clone()).filter(|own| !view.forwarders.namespaces.contains(own));
     Ok(encode_reports(
-        &inputs.live.comparisons.exchange(&ReporterId { tenant, workload, address: Some(watched.address) }, own),
+        &inputs
+            .live
+            .comparisons
+            .exchange_reports(&ReporterId { tenant, workload, address: Some(watched.address) }, own),
     ))
 }
 

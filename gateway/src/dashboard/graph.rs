@@ -14,7 +14,7 @@ const EDGES_MAX: usize = 120;
 /// A service or a namespace, and its cluster.
 type GraphNodeKey<'a> = (Option<&'a str>, &'a str);
 
-fn ends(calls: &Calls) -> [GraphNodeKey<'_>; 2] {
+fn edge_nodes(calls: &Calls) -> [GraphNodeKey<'_>; 2] {
     [
         (calls.source_cluster.as_deref(), calls.source.as_deref().unwrap_or(OUTSIDE)),
         (calls.cluster.as_deref(), calls.service.as_deref().unwrap_or(UNKNOWN)),
@@ -25,7 +25,7 @@ fn namespace(name: &str) -> Option<&str> {
     Some(name.split_once('/')?.0)
 }
 
-fn id((cluster, name): GraphNodeKey<'_>) -> String {
+fn node_id((cluster, name): GraphNodeKey<'_>) -> String {
     format!("{}|{name}", cluster.unwrap_or_default())
 }
 
@@ -42,7 +42,7 @@ fn worst_first<K>(sums: impl IntoIterator<Item = (K, Sum)>) -> Vec<(K, Sum)> {
 fn unfolded<'a>(calls: &[&'a Calls], chosen: Option<&str>) -> BTreeSet<&'a str> {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in calls {
-        for (_, name) in ends(calls).into_iter().filter(|(_, name)| namespace(name).is_some()) {
+        for (_, name) in edge_nodes(calls).into_iter().filter(|(_, name)| namespace(name).is_some()) {
             sums.entry(name).or_default().add(calls);
         }
     }
@@ -54,15 +54,16 @@ fn unfolded<'a>(calls: &[&'a Calls], chosen: Option<&str>) -> BTreeSet<&'a str> 
 /// Builds the graph of the calls that have an end in the `chosen` namespace, or of all.
 pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
     let all = || traffic.calls.iter().filter(|calls| calls.per_second > 0.0);
-    let namespaces: BTreeSet<&str> = all().flat_map(ends).filter_map(|(_, name)| namespace(name)).collect();
-    let is_chosen = |calls: &&Calls| chosen.is_none() || ends(calls).iter().any(|(_, name)| namespace(name) == chosen);
+    let namespaces: BTreeSet<&str> = all().flat_map(edge_nodes).filter_map(|(_, name)| namespace(name)).collect();
+    let is_chosen =
+        |calls: &&Calls| chosen.is_none() || edge_nodes(calls).iter().any(|(_, name)| namespace(name) == chosen);
     let shown: Vec<&Calls> = all().filter(is_chosen).collect();
     let alone = unfolded(&shown, chosen);
     let mut members: BTreeMap<GraphNodeKey<'_>, BTreeSet<&str>> = BTreeMap::new();
     let (mut incoming, mut edges) = (BTreeMap::<_, Vec<&Calls>>::new(), BTreeMap::<_, Sum>::new());
     let mut plaintext = BTreeMap::new();
     for calls in shown {
-        let [from, to] = ends(calls).map(|(cluster, name)| {
+        let [from, to] = edge_nodes(calls).map(|(cluster, name)| {
             // With its slash, a namespace differs from an external host.
             let folded = name.find('/').filter(|_| !alone.contains(name)).map_or(name, |slash| &name[..=slash]);
             members.entry((cluster, folded)).or_default().insert(name);
@@ -83,7 +84,7 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
         calls().for_each(|calls| sum.add(calls));
         let only = names.first().filter(|_| names.len() == 1);
         Node {
-            id: id(place),
+            id: node_id(place),
             label: only.copied().unwrap_or(place.1.trim_end_matches('/')).to_owned(),
             cluster: place.0.map(str::to_owned),
             services: names.len(),
@@ -93,8 +94,8 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
         }
     };
     let edge = |(ends @ [from, to], sum): (&[GraphNodeKey<'_>; 2], &Sum)| GraphEdge {
-        from: id(*from),
-        to: id(*to),
+        from: node_id(*from),
+        to: node_id(*to),
         per_second: sum.per_second,
         failed_per_second: sum.failed_per_second,
         mutual_tls: plaintext.get(ends) == Some(&false),

@@ -31,7 +31,7 @@ pub(crate) fn overview(
     sidecars: &[Proxy],
     events: Vec<Event>,
 ) -> Overview {
-    let clusters = clusters(now, &traffic.calls);
+    let clusters = traffic_by_cluster(now, &traffic.calls);
     let mut worst = worst(&traffic.calls);
     for calls in &mut worst {
         calls.command = explain_command(now, sidecars, calls).unwrap_or_else(|| top(calls));
@@ -42,7 +42,7 @@ pub(crate) fn overview(
         federation: now.config.federation.clone(),
         cluster: now.config.cluster.clone(),
         socket: std::path::absolute(&socket).unwrap_or(socket).display().to_string(),
-        verdict: verdict(now, &clusters, &traffic.calls, &worst, &events),
+        verdict: health_summary(now, &clusters, &traffic.calls, &worst, &events),
         links: links(&traffic.calls),
         clusters,
         worst,
@@ -67,7 +67,7 @@ fn top(calls: &WorstCalls) -> String {
     named.map_or_else(|| "isthmus top".to_owned(), |name| format!("isthmus top {name}"))
 }
 
-fn clusters(now: &GatewaySnapshot, calls: &[Calls]) -> Vec<ClusterTraffic> {
+fn traffic_by_cluster(now: &GatewaySnapshot, calls: &[Calls]) -> Vec<ClusterTraffic> {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in calls {
         // Calls without a response count for the caller's cluster, whose data planes found no other cluster.
@@ -143,7 +143,7 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
 }
 
 /// Summarizes the worst known problem in a sentence.
-fn verdict(
+fn health_summary(
     now: &GatewaySnapshot,
     clusters: &[ClusterTraffic],
     calls: &[Calls],

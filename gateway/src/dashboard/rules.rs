@@ -16,14 +16,14 @@ const ROWS_MAX: usize = 100;
 const MATCHES_SHOWN_MAX: usize = 3;
 
 /// Lists a service's route rules and authorization policies, each with the object that defines it.
-pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
+pub(super) fn rule_rows(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
     let routes =
         now.source.catalog.routes.iter().filter(|(_, route)| route.parent_services().any(|service| service == name));
     let routes = routes.flat_map(|(object, route)| {
         route.all_rules().map(move |rule| RuleRow {
             object: object.to_string(),
-            requests: requests(rule),
-            outcome: outcome(rule),
+            requests: describe_matches(rule),
+            outcome: describe_action(rule),
         })
     });
     let endpoints = now.snapshot.services.get(name).into_iter().flat_map(|service| service.endpoints.iter());
@@ -31,7 +31,7 @@ pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
         .flat_map(|endpoint| {
             let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
             let applied = endpoint.ports.values().flat_map(move |port| now.snapshot.access_rules_for(target, *port));
-            applied.map(|policy| (policy.name, access(&policy.access_rules.action)))
+            applied.map(|policy| (policy.name, describe_access(&policy.access_rules.action)))
         })
         .collect();
     let policies = policies.into_iter().map(|(object, outcome)| RuleRow {
@@ -42,7 +42,7 @@ pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
     routes.chain(policies).take(ROWS_MAX).collect()
 }
 
-fn access(action: &authorization::AuthzAction) -> &'static str {
+fn describe_access(action: &authorization::AuthzAction) -> &'static str {
     match action {
         authorization::AuthzAction::Allow => "may call it, and no others",
         authorization::AuthzAction::Deny => "may not call it",
@@ -53,7 +53,7 @@ fn access(action: &authorization::AuthzAction) -> &'static str {
     }
 }
 
-fn requests(rule: &RouteRule) -> String {
+fn describe_matches(rule: &RouteRule) -> String {
     let shown: Vec<String> = rule.matches.iter().take(MATCHES_SHOWN_MAX).map(describe_match).collect();
     match rule.matches.len().saturating_sub(MATCHES_SHOWN_MAX) {
         0 if shown.is_empty() => "all".to_owned(),
@@ -79,7 +79,7 @@ fn describe_match(one: &Match) -> String {
     if text.is_empty() { "all".to_owned() } else { text }
 }
 
-fn outcome(rule: &RouteRule) -> String {
+fn describe_action(rule: &RouteRule) -> String {
     match &rule.action {
         RouteAction::Redirect(redirect) => format!("redirected with {}", redirect.status),
         RouteAction::Respond(response) => format!("answered with {}", response.status),

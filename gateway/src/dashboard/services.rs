@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use isthmus_api::{self as api, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Sum, TrafficReport};
 use isthmus_model::name::ServiceName;
 
-use super::rules::rules;
+use super::rules::rule_rows;
 use super::{OUTSIDE, UNKNOWN, parts};
 use crate::live::prometheus::RANGES;
 use crate::state::GatewaySnapshot;
@@ -14,7 +14,7 @@ use crate::state::GatewaySnapshot;
 const ROWS_MAX: usize = 100;
 
 /// Returns a page of the services whose name contains `search`, the worst first.
-pub(crate) fn services(now: &GatewaySnapshot, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
+pub(crate) fn service_rows(now: &GatewaySnapshot, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in &traffic.calls {
         if let Some(service) = &calls.service {
@@ -84,7 +84,7 @@ pub(crate) fn service(
         calls: parts(makes, called),
         versions: parts(gets(), |calls| calls.version.clone()),
         clusters: parts(gets(), |calls| calls.cluster.clone()),
-        rules: rules(now, name),
+        rules: rule_rows(now, name),
         events: events
             .into_iter()
             .filter(|event| event.key.service.as_ref().is_none_or(|about| about == name))

@@ -22,7 +22,7 @@ use isthmus_proxy::metrics::{Direction, FailureReason};
 use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits, PendingConnection};
-use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, usable};
+use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, ok_or_count_failure};
 use isthmus_proxy::net::send_queue::TunableStream;
 use isthmus_proxy::net::socket::{self, Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
@@ -112,7 +112,7 @@ impl EastWestListener {
     }
 
     /// Closes the port. Only connections that this gateway opens to relays are served.
-    pub(crate) fn closed(self) -> Self {
+    pub(crate) fn with_port_closed(self) -> Self {
         Self { accepting: self.accepting.only_while(watch::channel(false).1), ..self }
     }
 
@@ -182,7 +182,7 @@ impl ListenerState {
                     let admitted = AdmittedConnection { stream, peer, entry, relayed: Some(moves) };
                     tasks.spawn(async move { shared.serve_connection(admitted).await });
                 }
-                Err(reason) => self.metrics().refuse(reason),
+                Err(reason) => self.metrics().count_refusal(reason),
             }
         }
         while tasks.join_next().await.is_some() {}
@@ -202,14 +202,14 @@ impl ListenerState {
             }
             // Refuse all other targets on a relayed connection: it may pass through only one relay, and joins are never
             // relayed.
-            _ if admitted.relayed.is_some() => self.metrics().handshake_failed(FailureReason::Name),
+            _ if admitted.relayed.is_some() => self.metrics().count_failed_handshake(FailureReason::Name),
             SniTarget::Gateway => Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await,
             SniTarget::Newcomer => {
                 Box::pin(self.hand_over(admitted, bytes, &self.newcomers, newcomer_server, pending)).await;
             }
             SniTarget::DialBack(gateway, ticket) if gateway == *own => {
                 if !relay.accept_dial_back(&ticket, admitted.stream, admitted.entry) {
-                    self.metrics().handshake_failed(FailureReason::Name);
+                    self.metrics().count_failed_handshake(FailureReason::Name);
                 }
             }
             SniTarget::GatewayNamed(gateway) | SniTarget::DialBack(gateway, _) => {
@@ -222,7 +222,7 @@ impl ListenerState {
             }
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
-                self.metrics().handshake_failed(FailureReason::Name);
+                self.metrics().count_failed_handshake(FailureReason::Name);
             }
         }
     }
@@ -236,10 +236,10 @@ impl ListenerState {
         read: Bytes,
     ) {
         let next = self.targets.relay.next_hop(&self.plane.view().site.cluster, cluster, gateway);
-        let Some(next) = next else { return self.metrics().handshake_failed(FailureReason::Name) };
+        let Some(next) = next else { return self.metrics().count_failed_handshake(FailureReason::Name) };
         match self.targets.relay.admit(cluster, admitted.peer.ip()) {
             Ok(permit) => admitted.entry = permit,
-            Err(reason) => return self.metrics().refuse(reason),
+            Err(reason) => return self.metrics().count_refusal(reason),
         }
         match next {
             RelayHop::Attached(attachment) => {
@@ -263,7 +263,7 @@ impl ListenerState {
         *peer = senders.client(&mut opening, *peer, entry, stop, metrics).await?;
         let pending = entry.mark_pending();
         let hello = pending.unless_evicted(opening.client_hello(), stop, metrics).await?;
-        Some((usable(hello, FailureReason::Tls, *peer, metrics)?, pending))
+        Some((ok_or_count_failure(hello, FailureReason::Tls, *peer, metrics)?, pending))
     }
 
     fn metrics(&self) -> &Metrics {
@@ -347,7 +347,7 @@ impl ListenerState {
             // Terminate TLS to respond that no instance is ready.
             return Box::pin(self.serve_terminated(client, read, peer, relayed, pending)).await;
         }
-        self.metrics().handshake_failed(FailureReason::Connect);
+        self.metrics().count_failed_handshake(FailureReason::Connect);
     }
 
     /// Asks `sidecar` to end its sessions once its host name or labels stop matching `selection`. Otherwise the caller
@@ -382,9 +382,9 @@ impl ListenerState {
         // Forward only once: gateways that mistake each other for a third would loop forever.
         let is_passed_on = siblings.values().any(|address| address.ip() == peer.ip());
         let address = siblings.get(gateway).filter(|_| !is_passed_on);
-        let Some(address) = address else { return self.metrics().handshake_failed(FailureReason::Name) };
+        let Some(address) = address else { return self.metrics().count_failed_handshake(FailureReason::Name) };
         let Some(upstream) = connect(*address).await else {
-            return self.metrics().handshake_failed(FailureReason::Connect);
+            return self.metrics().count_failed_handshake(FailureReason::Connect);
         };
         if let Err(error) = relay(client, read, upstream, self.metrics()).await {
             tracing::debug!(%gateway, %peer, %error, "a connection to another gateway of the cluster ended");
@@ -405,14 +405,14 @@ impl ListenerState {
         // on it.
         let Ok(peer) = (if relayed.is_some() { client.peer_addr() } else { Ok(peer) }) else { return };
         let mut client = TunableStream::new(client);
-        client.tune();
+        client.tune_for_wan();
         let stream = Prefixed::new(read, client);
         let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await else { return };
         // Refuse relayed callers from the local cluster: policies rely on their source address, and they never need a
         // relay.
         let is_own = |caller: TlsPeer| caller.id().trust_domain.cluster == self.plane.view().site.cluster;
         if relayed.is_some() && self.plane.identity().peer(tls.get_ref().1).is_some_and(is_own) {
-            return self.metrics().handshake_failed(FailureReason::Identity);
+            return self.metrics().count_failed_handshake(FailureReason::Identity);
         }
         serve_terminated(tls, self.plane.clone(), peer, relayed.unwrap_or_else(|| self.shutdown.clone())).await;
     }

@@ -12,7 +12,7 @@ use isthmus_model::view::Service;
 use tokio::time::Instant;
 
 use super::Observations;
-use super::services::{TrafficShift, failover, join_truncated};
+use super::services::{TrafficShift, failover_event, join_truncated};
 use crate::live::Observation;
 use crate::state::{AdminState, GatewaySnapshot};
 
@@ -30,7 +30,7 @@ pub(super) struct CallerEvents {
 }
 
 impl CallerEvents {
-    pub(super) fn states(&mut self, state: &AdminState, now: &GatewaySnapshot) -> Observations {
+    pub(super) fn current_observations(&mut self, state: &AdminState, now: &GatewaySnapshot) -> Observations {
         if let Some((_, states)) = self.last_scan.as_ref().filter(|(at, _)| at.elapsed() < SCAN_INTERVAL) {
             return states.clone();
         }
@@ -54,7 +54,7 @@ impl CallerEvents {
                     "the instances in {left} {}",
                     if results.failed >= results.late { "fail calls" } else { "are slow" }
                 );
-                states.extend([failover(
+                states.extend([failover_event(
                     &name,
                     TrafficShift { quantifier: "some ", from: own, left, to: to.as_str(), cause },
                 )]);
@@ -88,7 +88,7 @@ fn unplanned_failover(
     let (left, _) = shares.iter().max_by_key(|(_, share)| **share)?;
     (2 * unplanned().map(|cluster| responses[cluster]).sum::<u64>() > responses.values().sum::<u64>()).then(|| {
         let cause = format!("callers avoid the instances in {left}, although these count as ready");
-        failover(
+        failover_event(
             &service.name,
             TrafficShift { quantifier: "most ", from: own, left, to: &join_truncated(unplanned(), " and "), cause },
         )

@@ -28,7 +28,7 @@ fn keyed_observation(
     (key, Observation { cause, ..Observation::new(severity, message) })
 }
 
-pub(super) fn states(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
+pub(super) fn current_observations(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
     let mut states = Vec::new();
     for cluster in now.clusters().clusters {
         let name = &cluster.name;
@@ -71,7 +71,7 @@ pub(super) struct FederationEvents {
 }
 
 impl FederationEvents {
-    pub(super) fn since(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
+    pub(super) fn changes_since(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         let (were, are, mut changes) = (before.registry.clusters(), now.registry.clusters(), Observations::new());
         let mut add = |kind, cluster: &ClusterName, severity, what| {
             changes.extend([keyed_observation(kind, Some(cluster), severity, what, None)])

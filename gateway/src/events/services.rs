@@ -36,7 +36,7 @@ pub(super) struct ServiceEvents {
 }
 
 impl ServiceEvents {
-    pub(super) fn of(now: &GatewaySnapshot) -> Self {
+    pub(super) fn from_snapshot(now: &GatewaySnapshot) -> Self {
         let mut services = Self::default();
         now.snapshot.services.keys().for_each(|name| services.evaluate(now, name));
         services
@@ -58,7 +58,7 @@ impl ServiceEvents {
         changes
     }
 
-    pub(super) fn states(&self) -> impl Iterator<Item = (EventKey, Observation)> {
+    pub(super) fn current_observations(&self) -> impl Iterator<Item = (EventKey, Observation)> {
         self.states.iter().flat_map(|(name, states)| {
             states
                 .clone()
@@ -77,7 +77,7 @@ impl ServiceEvents {
 
     fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
         let service = now.snapshot.services.get(name).filter(|service| service.federated);
-        match service.and_then(|service| states(now, service)).filter(|states| !states.is_empty()) {
+        match service.and_then(|service| observe_service(now, service)).filter(|states| !states.is_empty()) {
             Some(states) => self.states.insert(name.clone(), states),
             None => self.states.remove(name),
         };
@@ -115,7 +115,7 @@ fn is_down(remote: &RemoteBackend) -> bool {
 
 /// Returns the local cluster's capacity. Each port is probed separately, so the port with the fewest healthy instances
 /// is used.
-fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCapacity<'a> {
+fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCapacity<'a> {
     let count = |is_meant: &dyn Fn(&Endpoint) -> bool| {
         u32::try_from(service.endpoints.iter().filter(|one| is_meant(one)).count()).unwrap_or(u32::MAX)
     };
@@ -134,9 +134,9 @@ fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCapacity
     }
 }
 
-fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
+fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
     let own = &now.config.cluster;
-    let here = (service.exported_here || service.has_failed_over()).then(|| own_offer(service, own));
+    let here = (service.exported_here || service.has_failed_over()).then(|| local_capacity(service, own));
     let remotes = service.remotes.iter().map(|one| ClusterCapacity {
         cluster: &one.cluster.name,
         capacity: one.capacity,
@@ -155,7 +155,8 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
             ", ",
         );
         return Some(
-            [unavailable(service, None, Severity::Bad, "no cluster could take its calls".to_owned(), cause)].into(),
+            [unavailable_event(service, None, Severity::Bad, "no cluster could take its calls".to_owned(), cause)]
+                .into(),
         );
     }
     let port = here.and_then(|here| here.port).or_else(|| Some(service.offered_ports().next()?.port))?;
@@ -181,29 +182,29 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
         {
             let what = format!("the standby {left} could not have taken over");
             return (percent == 100)
-                .then(|| unavailable(service, Some(left), Severity::Notice, what, offer.describe_health()));
+                .then(|| unavailable_event(service, Some(left), Severity::Notice, what, offer.describe_health()));
         }
         let (from, to) = if left == own || offer.is_down {
             (own, join_truncated(others.filter(|other| shares.contains_key(*other)), " and "))
         } else {
             // The remote cluster's own rules choose the destination, so list every cluster that it may call.
-            let open = now.registry.offers_to(left, &service.name)?;
+            let open = now.registry.service_exports_visible_to(left, &service.name)?;
             (left, join_truncated(others.filter(|other| open.get(other).is_some()), " or "))
         };
         if to.is_empty() {
             let what = format!("no other cluster was allowed to take the calls from {from}");
             return (percent == 100)
-                .then(|| unavailable(service, Some(left), Severity::Bad, what, offer.describe_health()));
+                .then(|| unavailable_event(service, Some(left), Severity::Bad, what, offer.describe_health()));
         }
         let stays = left == own && !service.fails_over && !service.cluster_ips.addresses.is_empty();
         let cause = offer.describe_health() + if stays { "; its local name does not fail over" } else { "" };
         let part = if percent < 100 { format!("{percent} % of the ") } else { String::new() };
-        Some(failover(&service.name, TrafficShift { quantifier: &part, from, left, to: &to, cause }))
+        Some(failover_event(&service.name, TrafficShift { quantifier: &part, from, left, to: &to, cause }))
     };
     Some(offers.iter().filter_map(state).collect())
 }
 
-fn unavailable(
+fn unavailable_event(
     service: &Service,
     cluster: Option<&ClusterName>,
     severity: Severity,
@@ -234,7 +235,7 @@ pub(super) struct TrafficShift<'a> {
     pub(super) cause: String,
 }
 
-pub(super) fn failover(
+pub(super) fn failover_event(
     service: &ServiceName,
     TrafficShift { quantifier, from, left, to, cause }: TrafficShift<'_>,
 ) -> (EventKey, Observation) {
@@ -254,7 +255,7 @@ pub(super) fn failover(
 fn export_changes(before: &GatewaySnapshot, now: &GatewaySnapshot, name: &ServiceName) -> Observations {
     let claims = |at: &GatewaySnapshot| -> BTreeMap<_, _> {
         let offers = at.registry.exports().get(name).into_iter().flat_map(|offers| offers.iter());
-        offers.map(|(cluster, offer)| (cluster.clone(), offer.export.claim())).collect()
+        offers.map(|(cluster, offer)| (cluster.clone(), offer.export.traffic_claim())).collect()
     };
     let (were, are) = (claims(before), claims(now));
     let change = |cluster: &ClusterName| {
@@ -305,7 +306,7 @@ mod tests {
         service.remotes[0].capacity.ready = west;
         Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut().for_each(|gateway| gateway.reach = reach);
         change(&mut service);
-        let states = states(&now, &service).unwrap_or_default().into_values();
+        let states = observe_service(&now, &service).unwrap_or_default().into_values();
         states.map(|seen| format!("{}: {}", seen.what, seen.cause.unwrap_or_default())).collect()
     }
 
@@ -354,11 +355,15 @@ mod tests {
     fn unready_new_export_causes_no_event_for_two_minutes() {
         let world = World::sample();
         let at = |seconds: u64| world.state.read(UnixMillis(1_000 * seconds));
-        let (mut services, mut unexported) = (ServiceEvents::of(&at(0)), at(0));
+        let (mut services, mut unexported) = (ServiceEvents::from_snapshot(&at(0)), at(0));
         unexported.registry = Arc::default();
         for (before, seconds, count) in [(unexported, 0, 0), (at(0), 119, 0), (at(119), 120, 1)] {
             assert_eq!(services.update(&before, &at(seconds)), Observations::new());
-            assert_eq!(services.states().count(), count, "one of the two instances in us-east is not ready");
+            assert_eq!(
+                services.current_observations().count(),
+                count,
+                "one of the two instances in us-east is not ready"
+            );
         }
     }
 }

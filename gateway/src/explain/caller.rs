@@ -82,7 +82,7 @@ fn is_direct(now: &GatewaySnapshot, asked: &ExplainRequest, to: &Service) -> boo
 impl Facts<'_> {
     /// Describes how the calls of a caller without a sidecar are routed. A client that belongs to no service is unknown
     /// to the gateway.
-    fn without_sidecar(&self) -> StepResult {
+    fn check_without_sidecar(&self) -> StepResult {
         let from = &self.asked.from;
         let address = self.called().and_then(|service| service.vip).zip(super::called_port(self.now, self.asked));
         let address = address
@@ -106,7 +106,7 @@ impl Facts<'_> {
 
     pub(super) fn check_sidecar(&self) -> StepResult {
         if self.caller.first_hop != OutboundHop::Sidecar {
-            return self.without_sidecar();
+            return self.check_without_sidecar();
         }
         let from = &self.asked.from;
         let Some(caller) = self.caller.sidecars.first() else {

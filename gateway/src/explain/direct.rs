@@ -41,7 +41,7 @@ impl HttpRequest for BareRequest<'_> {
 }
 
 /// Simulates a dry run by evaluating the access policies. The result includes the address of an instance to probe.
-pub(crate) fn direct_call(
+pub(crate) fn simulate_direct_call(
     now: &GatewaySnapshot,
     asked: &ExplainRequest,
     caller: &ExplainedCaller<'_>,

@@ -37,7 +37,7 @@ pub(super) fn closest_name(written: &str, known: impl Iterator<Item = String>) -
 }
 
 impl Facts<'_> {
-    pub(super) fn name(&self) -> StepResult {
+    pub(super) fn check_name(&self) -> StepResult {
         let (to, own) = (&self.asked.to, self.own_cluster());
         let export = || self.advise_export();
         if self.now.snapshot.unimported.contains_key(to) {
@@ -45,9 +45,8 @@ impl Facts<'_> {
             return Bad(text, format!("in {own}: `kubectl create namespace {}`", to.namespace));
         }
         let Some(service) = self.called() else {
-            if let Some(offers) =
-                self.now.registry.exports().get(to).filter(|_| self.now.registry.offers_to(own, to).is_none())
-            {
+            let is_hidden = self.now.registry.service_exports_visible_to(own, to).is_none();
+            if let Some(offers) = self.now.registry.exports().get(to).filter(|_| is_hidden) {
                 let remedy = format!(
                     "in {}, add {own} to the export's isthmus.dev/export-to",
                     listed(offers.iter().map(|(cluster, _)| cluster))
@@ -94,10 +93,8 @@ impl Facts<'_> {
             return Bad(text, remedy.to_owned());
         }
         // A failed lookup is the caller's fault only if the service has a virtual address to resolve to.
-        let dry_run_result = self
-            .dry_run_result
-            .as_ref()
-            .filter(|dry_run_result| service.vip.is_some() && !dry_run_result.unresolved.is_empty());
+        let dry_run_result =
+            self.dry_run_result.as_ref().filter(|result| service.vip.is_some() && !result.unresolved.is_empty());
         if let Some(DryRunResult { unresolved, .. }) = dry_run_result {
             let remedy = match self.now.is_in_pod {
                 true => {

@@ -47,7 +47,7 @@ impl RoutableRequest for BareRequest<'_> {
 }
 
 impl Facts<'_> {
-    pub(super) fn route(&self) -> StepResult {
+    pub(super) fn check_route(&self) -> StepResult {
         if self.caller.first_hop == OutboundHop::Direct {
             return Good("none: routes need a sidecar, or the service's global name".to_owned());
         }
@@ -86,7 +86,7 @@ impl Facts<'_> {
         let selected = sidecar.and_then(|one| own.of_caller(one.workload.parse().ok().as_ref(), Some(one.address)));
         let routes = selected.as_ref().unwrap_or(own);
         let rule = match routes.for_connections(port, protocol) {
-            Some(_) => routes.find_connection(port, None)?,
+            Some(_) => routes.find_connection_rule(port, None)?,
             None => routes.for_port(port)?.match_request(&BareRequest { asked: self.asked, port })?.rule,
         };
         let with_rule = |is_same: &dyn Fn(&RouteRule) -> bool| {

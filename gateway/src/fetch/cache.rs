@@ -116,7 +116,7 @@ impl<T: Send + 'static> FetchCache<T> {
         }
     }
 
-    pub(crate) async fn next(&mut self) -> CacheEvent {
+    pub(crate) async fn next_event(&mut self) -> CacheEvent {
         let due = self.entries.values().filter_map(|entry| entry.due).min();
         tokio::select! {
             Some(fetched) = self.fetches.join_next() => match fetched {
@@ -176,12 +176,12 @@ mod tests {
             Ok(address)
         };
         kept.fetch(fetch);
-        assert!(matches!(kept.next().await, CacheEvent::Fetched(address, None) if address == "swift"));
+        assert!(matches!(kept.next_event().await, CacheEvent::Fetched(address, None) if address == "swift"));
         assert_eq!(begun.elapsed(), Duration::from_secs(1));
         // Fetches of addresses that are not named any more are aborted.
         kept.follow(&named(0));
         while !kept.fetches.is_empty() {
-            assert!(matches!(kept.next().await, CacheEvent::Due));
+            assert!(matches!(kept.next_event().await, CacheEvent::Due));
         }
         assert_eq!(begun.elapsed(), Duration::from_secs(1));
     }
@@ -191,10 +191,10 @@ mod tests {
         let (mut cache, namespace) = (FetchCache::<()>::new(None), "shop".parse().expect("valid"));
         cache.follow(&[(&namespace, "a".to_owned())].into());
         cache.fetch(async |_| panic!("a flaw"));
-        assert!(matches!(cache.next().await, CacheEvent::Fetched(_, Some(FetchError::Panic))));
-        assert!(matches!(cache.next().await, CacheEvent::Due));
+        assert!(matches!(cache.next_event().await, CacheEvent::Fetched(_, Some(FetchError::Panic))));
+        assert!(matches!(cache.next_event().await, CacheEvent::Due));
         cache.fetch(async |_| Ok(()));
-        cache.next().await;
+        cache.next_event().await;
         assert!(cache.get("a").is_some());
     }
 }

@@ -92,7 +92,7 @@ impl InPod {
         let (mut last, mut failed) = (LastFailure::default(), None::<FailedToken>);
         loop {
             let (reason, pause) = match self.next_step((name, data), config, connector, means, failed.as_ref()).await {
-                Ok(EnrollStep::Found(None)) => return member::found(name, data),
+                Ok(EnrollStep::Found(None)) => return member::found_federation(name, data),
                 Ok(EnrollStep::Found(Some(root))) => return member::found_under(name, data, || Ok(*root)),
                 Ok(EnrollStep::Join(..))
                     if config.east_west.relayed == Some(false) && self.external_addresses.borrow().is_none() =>
@@ -196,7 +196,7 @@ impl InPod {
         let GatewayAddresses { east_west, advertised } = GatewayAddresses::new(first, hosts);
         let (name, token) =
             (GatewayName { east_west, advertised, ..name.clone() }, config.join.with_peers(token.clone()));
-        member::join(&name, data, &token, config.join.timeouts(), &connector.for_join()).await
+        member::join(&name, data, &token, config.join.timeouts(), &connector.join_connectors()).await
     }
 
     pub(super) fn secrets(&self) -> Api<Secret> {

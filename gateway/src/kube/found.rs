@@ -38,7 +38,7 @@ impl InPod {
             return Ok(None);
         }
         let peers = if known.is_none() { &config.join.peers[..] } else { &[] };
-        if let Some(peer) = member::find_peer(name, peers, config.join.timeouts(), &connector.for_join()).await {
+        if let Some(peer) = member::find_peer(name, peers, config.join.timeouts(), &connector.join_connectors()).await {
             tracing::warn!(%peer, "the federation exists already, so this gateway joins it instead of founding it");
             maps.create(
                 &PostParams::default(),
@@ -78,7 +78,8 @@ fn root_from_secret(secret: Option<Secret>, config: &GatewayConfig) -> Result<Op
         };
     };
     let data = secret.data.unwrap_or_default();
-    let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("the Secret must contain root.crt and root.key")?;
+    let (certificate, key) =
+        data.get("root.crt").zip(data.get("root.key")).ok_or("the Secret must contain root.crt and root.key")?;
     let root = RootAuthority::from_pem(config.federation.clone(), &certificate.0, &key.0, SystemTime::now());
     let root = root.map_err(|error| error.to_string())?;
     if !pinned.is_empty() && !pinned.contains(&root.digest()) {

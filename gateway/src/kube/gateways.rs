@@ -18,7 +18,7 @@ use status::{StatusInputs, condition};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::status::{StatusWatch, now, served, written};
+use super::status::{StatusWatch, now, serialize_conditions, served};
 use super::{FailureBackoff, InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -102,7 +102,7 @@ impl InPod {
             };
             let before = known["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
             let accepted = condition("Accepted", (!is_valid).then(invalid));
-            let conditions = written(&[accepted], class.metadata.generation.unwrap_or(0), before, &now());
+            let conditions = serialize_conditions(&[accepted], class.metadata.generation.unwrap_or(0), before, &now());
             let features: Value = FEATURES.lines().map(|name| json!({ "name": name })).collect();
             if conditions != before || known["supportedFeatures"] != features {
                 let status = json!({ "status": { "conditions": conditions, "supportedFeatures": features } });

@@ -140,14 +140,14 @@ impl InjectionSettings {
                 "no sidecar was added: the label {ISTIO_INJECT} asks for Istio's; remove it"
             ));
         }
-        Injection::Patch(self.patch(pod, constraints).into())
+        Injection::Patch(self.build_patch(pod, constraints).into())
     }
 
-    fn patch(&self, pod: &Value, constraints: &Constraints) -> Vec<Value> {
+    fn build_patch(&self, pod: &Value, constraints: &Constraints) -> Vec<Value> {
         let (spec, metadata) = (&pod["spec"], &pod["metadata"]);
         let (probes, mut patch) = take_over_probes(spec);
         let sidecar = InjectedSidecar {
-            user: user::choose(spec, constraints.uid_range.as_deref()),
+            user: user::choose_uid(spec, constraints.uid_range.as_deref()),
             redirect_by: Some(self.redirect_by).filter(|_| metadata["annotations"][REDIRECT_ANNOTATION] != "none"),
             probes,
             names: names(pod),
@@ -212,7 +212,7 @@ impl InjectionSettings {
     }
 
     /// Returns the sidecar's configuration. The kubelet fills in the values that only the pod knows.
-    fn config(
+    fn sidecar_config(
         &self,
         InjectedSidecar { redirect_by, probes, names, application_metrics, .. }: &InjectedSidecar,
     ) -> Value {
@@ -256,7 +256,7 @@ impl InjectionSettings {
             "name": SIDECAR_CONTAINER,
             "image": self.image,
             "command": [PROGRAM],
-            "args": ["--config-text", self.config(sidecar).to_string()],
+            "args": ["--config-text", self.sidecar_config(sidecar).to_string()],
             "restartPolicy": "Always",
             "env": [
                 known("POD_IP", "status.podIP"),

@@ -63,7 +63,7 @@ struct AppliedObjects {
 
 impl AppliedObjects {
     /// Replaces the known objects with those listed in the cluster.
-    fn found(&mut self, objects: BTreeMap<McsObjectKey, Option<DesiredObject>>) {
+    fn replace_objects(&mut self, objects: BTreeMap<McsObjectKey, Option<DesiredObject>>) {
         self.resting.retain(|place, _| objects.contains_key(place));
         self.objects = objects;
     }
@@ -94,9 +94,9 @@ impl AppliedObjects {
         (gone, wanted.into_iter().filter(|(place, wanted)| !is_written(place, wanted)).collect())
     }
 
-    fn forget(&mut self, place: &McsObjectKey) {
-        self.objects.remove(place);
-        self.resting.remove(place);
+    fn forget(&mut self, key: &McsObjectKey) {
+        self.objects.remove(key);
+        self.resting.remove(key);
     }
 }
 
@@ -149,7 +149,7 @@ fn diverted_services(view: &View, catalog: &LocalCatalog, has_standby: bool) -> 
 
 /// Returns the exports that this cluster may call, plus its own exports that are withdrawn while it is drained.
 fn exports_including_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
-    let mut exports = registry.exports_to(cluster);
+    let mut exports = registry.exports_visible_to(cluster);
     if registry.draining_since(cluster).is_some() {
         for name in catalog.services.keys() {
             catalog
@@ -189,13 +189,13 @@ impl InPod {
                 let result = async {
                     if again <= Instant::now() {
                         written.imports = self.served_imports().await;
-                        written.found(self.found(written.imports.as_ref()).await?);
+                        written.replace_objects(self.list_existing_objects(written.imports.as_ref()).await?);
                         again = Instant::now() + AGAIN_EVERY;
                     } else if written.imports.is_none() {
                         written.imports = self.served_imports().await;
                     }
                     let known = PlanInputs { exports, imports, gateways, headless, diverted };
-                    let mut wanted = plan::objects(known, &mut written.assigned);
+                    let mut wanted = plan::desired_objects(known, &mut written.assigned);
                     wanted.retain(|place, _| place.kind != McsKind::ServiceImport || written.imports.is_some());
                     self.write_changes(wanted, &mut written, is_current).await
                 };
@@ -236,13 +236,13 @@ impl InPod {
     }
 
     /// Lists the objects that an earlier leader wrote.
-    async fn found(
+    async fn list_existing_objects(
         &self,
         imports: Option<&ApiResource>,
     ) -> Result<BTreeMap<McsObjectKey, Option<DesiredObject>>, Error> {
         let mut found = BTreeMap::new();
         for kind in [McsKind::Service, McsKind::EndpointSlice, McsKind::ServiceImport] {
-            let Some(resource) = resource(kind, imports) else { continue };
+            let Some(resource) = api_resource(kind, imports) else { continue };
             let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
             let list = api.list_metadata(&ListParams::default().labels(OWNED)).await?;
             let place = |name, namespace| McsObjectKey { kind, namespace, name };
@@ -320,13 +320,13 @@ impl InPod {
         }
     }
 
-    fn api(&self, place: &McsObjectKey, imports: Option<&ApiResource>) -> Option<Api<DynamicObject>> {
-        Some(Api::namespaced_with(self.client.clone(), &place.namespace, &resource(place.kind, imports)?))
+    fn api(&self, key: &McsObjectKey, imports: Option<&ApiResource>) -> Option<Api<DynamicObject>> {
+        Some(Api::namespaced_with(self.client.clone(), &key.namespace, &api_resource(key.kind, imports)?))
     }
 }
 
 /// Returns a kind's API resource. `imports` is the resource of ServiceImports, if the cluster serves it.
-fn resource(kind: McsKind, imports: Option<&ApiResource>) -> Option<ApiResource> {
+fn api_resource(kind: McsKind, imports: Option<&ApiResource>) -> Option<ApiResource> {
     let (group, version, name) = match kind {
         McsKind::Service => ("", "v1", "Service"),
         McsKind::EndpointSlice => ("discovery.k8s.io", "v1", "EndpointSlice"),
@@ -347,7 +347,7 @@ mod tests {
             name: format!("{INSTANCE_PREFIX}{name}"),
         };
         let (mut written, now) = (AppliedObjects::default(), Instant::now());
-        written.found([(place("named"), None), (place("other"), None)].into());
+        written.replace_objects([(place("named"), None), (place("other"), None)].into());
         written.assigned.listed_instances.insert(place("named").name);
         assert_eq!(written.differences(BTreeMap::new(), now).0, []);
         written.assigned.is_over_limit = true;

@@ -38,7 +38,7 @@ pub fn run(node: &str) -> anyhow::Result<()> {
 }
 
 async fn serve(node: &str) -> anyhow::Result<()> {
-    let mut pods = RedirectedPods { host_namespace: namespaces::of_host()?, by_uid: BTreeMap::new() };
+    let mut pods = RedirectedPods { host_namespace: namespaces::host_namespace_inode()?, by_uid: BTreeMap::new() };
     let selected = watcher::Config::default()
         .labels(SIDECAR_LABEL)
         .fields(&format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed"));
@@ -57,7 +57,7 @@ async fn serve(node: &str) -> anyhow::Result<()> {
             pods.update(store.state().iter().map(AsRef::as_ref));
             changed = Instant::now();
         }
-        block_in_place(|| pods.redirect());
+        block_in_place(|| pods.install_missing_rules());
     }
 }
 
@@ -81,7 +81,7 @@ struct RedirectedPod {
 impl RedirectedPods {
     fn update<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>) {
         let mut known = std::mem::take(&mut self.by_uid);
-        for (uid, pod, rules) in pods.filter_map(|pod| Some((pod.uid()?, pod, rules(pod)?))) {
+        for (uid, pod, rules) in pods.filter_map(|pod| Some((pod.uid()?, pod, redirect_args(pod)?))) {
             let (process, failure) = known.remove(&uid).map(|known| (known.process, known.failure)).unwrap_or_default();
             let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
             self.by_uid.insert(uid, RedirectedPod { name, rules, process, failure });
@@ -89,12 +89,13 @@ impl RedirectedPods {
     }
 
     /// Installs the redirection rules in each pod whose network namespace does not have them yet.
-    fn redirect(&mut self) {
+    fn install_missing_rules(&mut self) {
         let pods = self.by_uid.iter_mut().filter(|(_, pod)| !pod.process.is_some_and(NamespaceProcess::is_running));
         let mut holders = None;
         for (uid, RedirectedPod { name, rules, process, failure }) in pods {
             let installed = rules.as_ref().map_err(String::clone).and_then(|rules| {
-                let found = holders.get_or_insert_with(|| namespaces::by_pod(self.host_namespace)).get(uid).copied();
+                let found =
+                    holders.get_or_insert_with(|| namespaces::processes_by_pod(self.host_namespace)).get(uid).copied();
                 // Never replace installed rules: editing a running pod's annotations must not change its redirection.
                 let install = || if redirect::is_installed() { Ok(()) } else { redirect::run(rules) };
                 found
@@ -118,13 +119,13 @@ impl RedirectedPods {
 }
 
 /// Returns the redirection rules for `pod`, or `None` if the pod does not use the node agent.
-fn rules(pod: &Pod) -> Option<Result<RedirectArgs, String>> {
+fn redirect_args(pod: &Pod) -> Option<Result<RedirectArgs, String>> {
     let (name, value) = REDIRECTED_BY_NODE;
     let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true))?;
     pod.annotations().get(name).filter(|by| *by == value)?;
     let sidecar = spec.init_containers.iter().flatten().find(|container| container.name == SIDECAR_CONTAINER)?;
     let user = sidecar.security_context.as_ref()?.run_as_user?.try_into().ok()?;
-    Some(RedirectArgs::read(&arguments(&json!(pod.annotations()), user)))
+    Some(RedirectArgs::from_arguments(&arguments(&json!(pod.annotations()), user)))
 }
 
 #[cfg(test)]
@@ -140,7 +141,7 @@ mod tests {
             "spec": { "containers": [], "initContainers": [sidecar] },
         });
         change(&mut pod);
-        rules(&serde_json::from_value(pod).expect("a pod"))
+        redirect_args(&serde_json::from_value(pod).expect("a pod"))
     }
 
     #[test]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ingress::UnusableSecrets;
-use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, written};
+use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, serialize_conditions};
 use super::{InPod, LeaderInputs};
 
 /// The kinds, with their groups.
@@ -71,16 +71,18 @@ impl InPod {
                 let status = match kind {
                     ObjectKind::BackendTlsPolicy => {
                         let problem = problem(ProblemSeverity::Error).or_else(|| problem(ProblemSeverity::Warning));
-                        ancestors(
+                        ancestor_statuses(
                             known,
                             &backend_tls_conditions(problem),
                             backend_tls_ancestors(&source.catalog, name, known),
                         )
                     }
-                    ObjectKind::BackendTrafficPolicy | ObjectKind::ExtensionPolicy => {
-                        ancestors(known, &[accepted("Accepted", remark)], targets(&source.catalog, name, known))
-                    }
-                    _ => conditions(known, remark).map(|all| json!({ "conditions": all })),
+                    ObjectKind::BackendTrafficPolicy | ObjectKind::ExtensionPolicy => ancestor_statuses(
+                        known,
+                        &[accepted_condition("Accepted", remark)],
+                        served_target_refs(&source.catalog, name, known),
+                    ),
+                    _ => updated_conditions(known, remark).map(|all| json!({ "conditions": all })),
                 };
                 let Some(status) = status else { continue };
                 // A failed write does not block the others.
@@ -104,7 +106,7 @@ fn certificate(catalog: &LocalCatalog, name: &NamespacedName, unusable: &Unusabl
     })
 }
 
-fn accepted(kind: &'static str, remark: Option<(ProblemSeverity, String)>) -> StatusCondition {
+fn accepted_condition(kind: &'static str, remark: Option<(ProblemSeverity, String)>) -> StatusCondition {
     let is_true = remark.as_ref().is_none_or(|(severity, _)| *severity == ProblemSeverity::Warning);
     let reason = if is_true { "Accepted" } else { "Invalid" };
     StatusCondition {
@@ -133,13 +135,13 @@ fn backend_tls_conditions(problem: Option<&Problem>) -> [StatusCondition; 2] {
     let resolved =
         StatusCondition { kind: "ResolvedRefs", is_true: true, reason: "ResolvedRefs".into(), message: String::new() };
     [
-        refused.map_or_else(|| accepted("Accepted", remark), |reason| failed("Accepted", reason)),
+        refused.map_or_else(|| accepted_condition("Accepted", remark), |reason| failed("Accepted", reason)),
         unresolved.map_or(resolved, |reason| failed("ResolvedRefs", reason)),
     ]
 }
 
 /// Returns a policy's `targetRefs`, without the Gateways of other controllers.
-fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
+fn served_target_refs(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
     let spec = &known.data["spec"];
     let is_served =
         |name: &str| catalog.gateways.contains_key(&NamespacedName { name: name.to_owned(), ..policy.clone() });
@@ -153,7 +155,7 @@ fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObjec
 /// Returns the ancestors of a BackendTLSPolicy: the Gateways that route to its target Services and, for calls within
 /// the mesh, the Services themselves.
 fn backend_tls_ancestors(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
-    let targets = targets(catalog, policy, known);
+    let targets = served_target_refs(catalog, policy, known);
     let is_target = |backend: &RouteBackend| {
         backend.service.namespace == policy.namespace
             && targets.iter().any(|target| target["name"] == backend.service.name.as_str())
@@ -167,7 +169,7 @@ fn backend_tls_ancestors(catalog: &LocalCatalog, policy: &NamespacedName, known:
 
 /// Returns a policy's desired status with `ancestors` (GEP-713), or `None` if it is up to date. Entries of other
 /// controllers are kept.
-fn ancestors(known: &WatchedObject, own: &[StatusCondition], targets: Vec<Value>) -> Option<Value> {
+fn ancestor_statuses(known: &WatchedObject, own: &[StatusCondition], targets: Vec<Value>) -> Option<Value> {
     let present = known.data["status"]["ancestors"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_ours = |entry: &&Value| entry["controllerName"] == CONTROLLER;
     let targets: Vec<&Value> = targets.iter().take(ANCESTORS_MAX).collect();
@@ -177,7 +179,7 @@ fn ancestors(known: &WatchedObject, own: &[StatusCondition], targets: Vec<Value>
     for target in targets {
         let before = next.iter_mut().find(|entry| is_ours(&&**entry) && entry["ancestorRef"] == *target);
         let conditions = before.as_ref().and_then(|entry| entry["conditions"].as_array()).cloned().unwrap_or_default();
-        let conditions = written(own, known.generation, &conditions, &now());
+        let conditions = serialize_conditions(own, known.generation, &conditions, &now());
         let entry = json!({ "ancestorRef": target, "controllerName": CONTROLLER, "conditions": conditions });
         match before {
             Some(before) => *before = entry,
@@ -189,9 +191,9 @@ fn ancestors(known: &WatchedObject, own: &[StatusCondition], targets: Vec<Value>
 }
 
 /// Returns an object's desired conditions, or `None` if they are up to date.
-fn conditions(known: &WatchedObject, remark: Option<(ProblemSeverity, String)>) -> Option<Vec<Value>> {
+fn updated_conditions(known: &WatchedObject, remark: Option<(ProblemSeverity, String)>) -> Option<Vec<Value>> {
     let present = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let own = written(&[accepted(ACCEPTED, remark)], known.generation, present, &now());
+    let own = serialize_conditions(&[accepted_condition(ACCEPTED, remark)], known.generation, present, &now());
     // The condition keeps its position: two controllers that sort would undo each other's changes for ever.
     let mut next = present.to_vec();
     match next.iter_mut().find(|condition| condition["type"] == ACCEPTED) {
@@ -215,7 +217,7 @@ mod tests {
             data: json!({ "spec": { "targetRefs": [target] }, "status": { "ancestors": ancestors } }),
         };
         let next = |present: &[Value], remark, targets: &[Value]| {
-            ancestors(&known(present), &[accepted("Accepted", remark)], targets.to_vec())?["ancestors"]
+            ancestor_statuses(&known(present), &[accepted_condition("Accepted", remark)], targets.to_vec())?["ancestors"]
                 .as_array()
                 .cloned()
         };
@@ -250,11 +252,12 @@ mod tests {
             data: json!({ "status": { "conditions": conditions } }),
         };
         let istios = json!({ "type": "Reconciled", "status": "True" });
-        let first = conditions(&known(std::slice::from_ref(&istios)), None).expect("news");
+        let first = updated_conditions(&known(std::slice::from_ref(&istios)), None).expect("news");
         assert_eq!((&first[0], &first[1]["type"], &first[1]["status"]), (&istios, &json!(ACCEPTED), &json!("True")));
-        assert_eq!(conditions(&known(&first), None), None, "nothing has changed");
+        assert_eq!(updated_conditions(&known(&first), None), None, "nothing has changed");
         for (severity, status) in [(ProblemSeverity::Warning, "True"), (ProblemSeverity::Error, "False")] {
-            let second = conditions(&known(&first), Some((severity, "no such field".to_owned()))).expect("news");
+            let second =
+                updated_conditions(&known(&first), Some((severity, "no such field".to_owned()))).expect("news");
             assert_eq!((&second[1]["message"], &second[1]["status"]), (&json!("no such field"), &json!(status)));
         }
     }

@@ -10,7 +10,7 @@ use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_sources::{Detached, ObjectKey, ProblemCause, ProblemSeverity, SourceState, detached, of_set};
 use serde_json::{Value, json};
 
-use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, written};
+use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, serialize_conditions};
 use super::{InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -25,7 +25,7 @@ impl InPod {
             StatusWatch::start(&self.client, GROUP, &["v1", "v1beta1", "v1alpha3", "v1alpha2"], kind.text()).await;
         while routes.is_due(&mut inputs).await {
             let (registry, source) = (inputs.registry.borrow().clone(), inputs.source.borrow().clone());
-            let exports = registry.exports_to(&inputs.cluster);
+            let exports = registry.exports_visible_to(&inputs.cluster);
             let mut result = Ok(());
             for (name, known) in &routes.objects {
                 let route = RouteName { kind, name: name.clone() };
@@ -52,7 +52,7 @@ fn parents(
     let references = known.data["spec"]["parentRefs"].as_array().into_iter().flatten();
     let mut references: Vec<&Value> =
         references.filter(|parent| concerns_us(parent, &name.name.namespace, source, ingress)).collect();
-    let conditions = if references.is_empty() { None } else { Some(conditions(name, exports, source)?) };
+    let conditions = if references.is_empty() { None } else { Some(route_conditions(name, exports, source)?) };
     let parents = source.catalog.routes.get(name).map(|route| route.parents.as_slice()).unwrap_or_default();
     // The reason a Gateway does not accept the route.
     let refused = |reference: &Value| match ingress {
@@ -92,7 +92,7 @@ fn parents(
         } else {
             conditions.clone()?
         };
-        let conditions = written(&own, known.generation, before, &now());
+        let conditions = serialize_conditions(&own, known.generation, before, &now());
         Some(json!({ "parentRef": reference, "controllerName": CONTROLLER, "conditions": conditions }))
     };
     // Each entry keeps its position: controllers that sort differently would undo each other's changes for ever.
@@ -132,7 +132,7 @@ fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Optio
 }
 
 /// Returns the conditions `Accepted` and `ResolvedRefs`. `None` if the catalog has not read the route yet.
-fn conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Option<[StatusCondition; 2]> {
+fn route_conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Option<[StatusCondition; 2]> {
     let ObjectKey { kind, .. } = ObjectKey::of_route(name);
     let refused = problems(source, kind, &name.name, ProblemSeverity::Error).next();
     let route = source.catalog.routes.get(name);

@@ -21,6 +21,8 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::paths::publish_if_changed;
+
 /// The pod condition for liveness checks: another gateway sets it to `Unknown`, and the pod's gateway sets it back to
 /// `True`.
 const PRESENT_CONDITION: &str = "isthmus.dev/Present";
@@ -65,20 +67,10 @@ pub(super) async fn follow(
         known.remove(&own);
         let next: BTreeMap<Label, SocketAddr> =
             known.iter().map(|(name, (address, _))| (name.clone(), *address)).collect();
-        publish(&addresses, next);
+        publish_if_changed(&addresses, next);
         let next = known.values().filter(|(_, is_ready)| *is_ready).map(|(address, _)| *address).collect();
-        publish(&ready, next);
+        publish_if_changed(&ready, next);
     }
-}
-
-pub(super) fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
-    sender.send_if_modified(|last| {
-        let is_new = **last != next;
-        if is_new {
-            *last = Arc::new(next);
-        }
-        is_new
-    });
 }
 
 fn name(pod: &Pod) -> Option<Label> {

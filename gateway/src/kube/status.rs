@@ -109,10 +109,10 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
     fn take(&mut self, event: Event<DynamicObject>) {
         match event {
             Event::Init => self.listed.clear(),
-            Event::InitApply(object) => self.listed.extend(read(object)),
+            Event::InitApply(object) => self.listed.extend(to_watched_object(object)),
             Event::InitDone => (self.objects, self.is_listed) = (take(&mut self.listed), true),
-            Event::Apply(object) => self.objects.extend(read(object)),
-            Event::Delete(object) => drop(read(object).and_then(|(name, _)| self.objects.remove(&name))),
+            Event::Apply(object) => self.objects.extend(to_watched_object(object)),
+            Event::Delete(object) => drop(to_watched_object(object).and_then(|(name, _)| self.objects.remove(&name))),
         }
     }
 
@@ -141,7 +141,7 @@ pub(super) async fn served(client: &Client, group: &str, versions: &[&str], kind
     None
 }
 
-fn read<K: TryFrom<String>>(object: DynamicObject) -> Option<(K, WatchedObject)> {
+fn to_watched_object<K: TryFrom<String>>(object: DynamicObject) -> Option<(K, WatchedObject)> {
     let DynamicObject { metadata, data, .. } = object;
     let name = format!("{}/{}", metadata.namespace?, metadata.name?);
     let generation = metadata.generation.unwrap_or_default();
@@ -158,7 +158,12 @@ pub(super) struct StatusCondition {
 }
 
 /// Serializes conditions. Those in `known` with the same status keep their `lastTransitionTime`; others get `now`.
-pub(super) fn written(conditions: &[StatusCondition], generation: i64, known: &[Value], now: &str) -> Vec<Value> {
+pub(super) fn serialize_conditions(
+    conditions: &[StatusCondition],
+    generation: i64,
+    known: &[Value],
+    now: &str,
+) -> Vec<Value> {
     let timed = conditions.iter().map(|StatusCondition { kind, is_true, reason, message }| {
         let status = if *is_true { "True" } else { "False" };
         let same = known.iter().find(|known| known["type"] == *kind && known["status"] == status);

@@ -31,7 +31,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::InPod;
-use super::siblings::{has_pending_liveness_check, is_ready, publish, set_present};
+use super::siblings::{has_pending_liveness_check, is_ready, set_present};
+use crate::paths::publish_if_changed;
 
 /// How often the health of the cluster's other gateways is read.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,7 +73,7 @@ impl InPod {
                 if is_alone || 2 * silent.len() > siblings.len() + 1 {
                     silent.clear();
                 }
-                publish(&sender, silent);
+                publish_if_changed(&sender, silent);
                 sleep(pause).await;
             }
         });
@@ -126,7 +127,9 @@ impl InPod {
         let patch = json!({ "metadata": { "resourceVersion": pod.resource_version() }, "status": { "conditions": [condition] } });
         let pod = pod.name_any();
         match self.pods().patch_status(&pod, &PatchParams::default(), &Patch::Strategic(patch)).await {
-            Ok(_) => tracing::warn!(pod, "took a gateway out of the cluster's Services, because its node does not answer"),
+            Ok(_) => {
+                tracing::warn!(pod, "took a gateway out of the cluster's Services, because its node does not answer")
+            }
             Err(error) => {
                 tracing::warn!(pod, %error, "cannot take an unreachable gateway out of the cluster's Services")
             }

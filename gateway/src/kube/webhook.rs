@@ -134,7 +134,7 @@ impl Injector {
         let mut pod = Value::Object(pod);
         let mut warning = None;
         // Add no pull secrets: a pod with its own does not inherit those of its service account.
-        let sidecars = InjectionSettings { pull_secrets: Value::Null, ..self.sidecars().ok_or(NOT_JOINED)? };
+        let sidecars = InjectionSettings { pull_secrets: Value::Null, ..self.injection_settings().ok_or(NOT_JOINED)? };
         match sidecars.inject(&pod, &Constraints::default()) {
             Injection::Done => {}
             Injection::Left(reason) => warning = Some(reason),
@@ -147,7 +147,7 @@ impl Injector {
     }
 
     /// Returns the settings for the sidecars of new pods. `None` before the gateway has joined its federation.
-    fn sidecars(&self) -> Option<InjectionSettings> {
+    fn injection_settings(&self) -> Option<InjectionSettings> {
         let InPod { pod, networks, .. } = &self.pod;
         let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
         Some(InjectionSettings {
@@ -279,7 +279,7 @@ async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
 /// The answer to an AdmissionReview's request.
 fn answer(injector: &Injector, request: &Value, constraints: &Constraints) -> Value {
     let mut response = json!({ "uid": request["uid"], "allowed": true });
-    match injector.sidecars().map(|sidecars| sidecars.inject(&request["object"], constraints)) {
+    match injector.injection_settings().map(|sidecars| sidecars.inject(&request["object"], constraints)) {
         Some(Injection::Patch(patch)) => {
             response["patchType"] = json!("JSONPatch");
             response["patch"] = json!(BASE64.encode(patch.to_string().as_bytes()));

@@ -47,7 +47,11 @@ struct ComparisonTable {
 impl ComparisonPool {
     /// Stores a data plane's reports, and returns the summed results that other data planes have reported since its
     /// previous exchange.
-    pub(crate) fn exchange(&self, reporter: &ReporterId, reports: Vec<ComparisonReport>) -> Vec<ComparisonReport> {
+    pub(crate) fn exchange_reports(
+        &self,
+        reporter: &ReporterId,
+        reports: Vec<ComparisonReport>,
+    ) -> Vec<ComparisonReport> {
         let (mut table, now) = (self.0.lock(), Instant::now());
         if table.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
             table.swept_at = Some(now);
@@ -108,7 +112,7 @@ impl ComparisonPool {
         let comparisons = plane.comparisons();
         loop {
             comparisons.wait_for_reports().await;
-            comparisons.add_pooled(&self.exchange(&reporter, comparisons.take_reports()));
+            comparisons.add_pooled_results(&self.exchange_reports(&reporter, comparisons.take_reports()));
             sleep(EXCHANGE_INTERVAL).await;
         }
     }
@@ -127,7 +131,7 @@ mod tests {
                 ReporterId { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
             let (subject, results) =
                 (("shop/reviews".parse().expect("valid"), None, 80), vec![(None, Tally { calls, ..Tally::default() })]);
-            pool.exchange(&reporter, vec![ComparisonReport { subject, results, moved: Vec::new() }])
+            pool.exchange_reports(&reporter, vec![ComparisonReport { subject, results, moved: Vec::new() }])
                 .pop()
                 .map(|pooled| pooled.results[0].1.calls)
         };

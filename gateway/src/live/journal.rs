@@ -65,7 +65,7 @@ struct JournalEntry {
 }
 
 impl JournalEntry {
-    fn event(&self, now: UnixMillis) -> Event {
+    fn to_event(&self, now: UnixMillis) -> Event {
         let Observation { severity, what, cause } = self.present.as_ref().unwrap_or(&self.typical.0).clone();
         let running = self.present.as_ref().map(|_| now.0.saturating_sub(self.changed_at.0));
         let duration_ms = self.lasted_ms.map(|lasted| lasted.saturating_add(running.unwrap_or(0)));
@@ -103,7 +103,7 @@ impl Journal {
     /// Returns the events that are ongoing, or that ended at or after `since`.
     pub(crate) fn list(&self, since: UnixMillis, now: UnixMillis) -> Vec<Event> {
         let meant = self.entries.iter().filter(|entry| entry.present.is_some() || entry.changed_at >= since);
-        meant.map(|entry| entry.event(now)).collect()
+        meant.map(|entry| entry.to_event(now)).collect()
     }
 
     /// Records all `states` that hold now, and the `changes` since the last call.
@@ -123,7 +123,7 @@ impl Journal {
                     seen,
                     if now.since(self.updated_at) > AGE_RESET_GAP_MIN { self.updated_at } else { now },
                 );
-                news.push(entry.event(now));
+                news.push(entry.to_event(now));
             }
         }
         self.updated_at = now;
@@ -151,7 +151,7 @@ impl Journal {
                 entry.last_at = now;
             }
             entry.set_observation(lasted_ms.map(|_| seen), now);
-            news.push(entry.event(now));
+            news.push(entry.to_event(now));
         }
         self.evict();
         news

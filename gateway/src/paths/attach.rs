@@ -15,7 +15,7 @@ use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;
-use isthmus_proxy::net::socket::keep_alive;
+use isthmus_proxy::net::socket::enable_keepalive;
 use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_wire::peer::Heartbeat;
 use isthmus_wire::peer::relay_client::RelayClient;
@@ -101,7 +101,7 @@ impl Attacher {
                 }
                 Err(status) => outlet.report(Some(root_cause(&status))),
             }
-            backoff.after_failure().await;
+            backoff.wait_after_failure().await;
         }
     }
 
@@ -166,9 +166,9 @@ impl Attacher {
         // for this leg.
         let mut stream = timeout(DIAL_TIMEOUT, self.connector.open(hop, Segments::Small)).await??;
         stream.write_all(&self.client_hello(name)?).await?;
-        stream.kernel_socket().inspect(|socket| keep_alive(socket, KEEP_ALIVE));
+        stream.kernel_socket().inspect(|socket| enable_keepalive(socket, KEEP_ALIVE));
         let is_used = stream.has_data().await?;
-        stream.kernel_socket().inspect(|socket| keep_alive(socket, Keepalive::DEFAULT));
+        stream.kernel_socket().inspect(|socket| enable_keepalive(socket, Keepalive::DEFAULT));
         Ok(is_used.then_some(stream))
     }
 

@@ -68,7 +68,7 @@ impl Attachments {
         let known: BTreeSet<NodeId> = self.tasks.keys().copied().collect();
         for (id, relay) in relays.into_iter().filter(|(id, _)| !known.contains(id)) {
             let (attacher, paths, address) = (self.attacher.clone(), state.clone(), relay.clone());
-            let hop = move || paths.report().peers.get(&id)?.paths.hop().cloned();
+            let hop = move || paths.report().peers.get(&id)?.paths.first_dial_hop().cloned();
             let task = BackgroundTask::start(Some("no answer".to_owned()), &state.0.wake_finder, |outlet| {
                 attacher.stay_attached(address, hop, outlet)
             });
@@ -80,7 +80,7 @@ impl Attachments {
     }
 
     /// The relays, each with the reason if the attachment fails.
-    pub(super) fn report(&self) -> BTreeMap<NodeId, Option<String>> {
+    pub(super) fn status_by_relay(&self) -> BTreeMap<NodeId, Option<String>> {
         self.tasks.iter().map(|(id, (_, task))| (*id, task.latest())).collect()
     }
 }

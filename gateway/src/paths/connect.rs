@@ -35,7 +35,7 @@ pub(crate) struct GatewayConnector {
 impl GatewayConnector {
     /// Uses the proxy of the configuration, or else that of the environment.
     pub(crate) fn new(config: &GatewayConfig) -> Self {
-        let proxy = HttpProxy::configured(&config.east_west).or_else(HttpProxy::from_environment);
+        let proxy = HttpProxy::from_config(&config.east_west).or_else(HttpProxy::from_environment);
         Self { proxy: proxy.map(Arc::new), allows_loopback: is_loopback(config.listen.east_west.ip()) }
     }
 
@@ -59,18 +59,18 @@ impl GatewayConnector {
             (Hop::Direct(address), _) => {
                 dial_tcp(vec![DialCandidate::new(*address, true)], |to| connect_with(to, segments)).await
             }
-            (Hop::Proxy(host), Some(proxy)) => proxy.tunnel(host, segments).await,
+            (Hop::Proxy(host), Some(proxy)) => proxy.open_tunnel(host, segments).await,
             (Hop::Proxy(_), None) => Err(io::Error::other("the path needs an HTTP proxy, but none is configured")),
         }
     }
 
     /// Returns a connector that bypasses the proxy, and uses the first resolved address that accepts the connection.
-    pub(crate) fn direct(&self) -> Connect {
+    pub(crate) fn direct_connector(&self) -> Connect {
         let allows_loopback = self.allows_loopback;
-        by_address().with_resolver(move |host| async move { resolve(&host, allows_loopback).await })
+        address_connector().with_resolver(move |host| async move { resolve(&host, allows_loopback).await })
     }
 
-    fn by_proxy(&self) -> Connect {
+    fn proxy_connector(&self) -> Connect {
         let connector = self.clone();
         Connect::from_fn(move |host, segments| {
             let connector = connector.clone();
@@ -79,32 +79,32 @@ impl GatewayConnector {
     }
 
     /// The connectors of a join, in the order in which they are tried.
-    pub(crate) fn for_join(&self) -> Vec<Connect> {
+    pub(crate) fn join_connectors(&self) -> Vec<Connect> {
         match self.proxy {
-            None => vec![self.direct()],
-            Some(_) if self.prefers_proxy() => vec![self.by_proxy(), self.direct()],
-            Some(_) => vec![self.direct(), self.by_proxy()],
+            None => vec![self.direct_connector()],
+            Some(_) if self.prefers_proxy() => vec![self.proxy_connector(), self.direct_connector()],
+            Some(_) => vec![self.direct_connector(), self.proxy_connector()],
         }
     }
 
     /// The connector and the host of a hop.
     pub(crate) fn for_hop(&self, hop: &Hop) -> (Connect, HostPort) {
         match hop {
-            Hop::Direct(address) => (self.direct(), (*address).into()),
-            Hop::Proxy(host) => (self.by_proxy(), host.clone()),
+            Hop::Direct(address) => (self.direct_connector(), (*address).into()),
+            Hop::Proxy(host) => (self.proxy_connector(), host.clone()),
         }
     }
 
     /// The route of a probe. It opens one connection at a time, because most probes go to addresses that never answer.
-    pub(crate) fn for_probe(&self, hop: &Hop) -> DialRoute {
+    pub(crate) fn probe_route(&self, hop: &Hop) -> DialRoute {
         match *hop {
-            Hop::Direct(address) => DialRoute::new(by_address(), address),
-            Hop::Proxy(ref host) => DialRoute::new(self.by_proxy(), host.clone()),
+            Hop::Direct(address) => DialRoute::new(address_connector(), address),
+            Hop::Proxy(ref host) => DialRoute::new(self.proxy_connector(), host.clone()),
         }
     }
 }
 
-fn by_address() -> Connect {
+fn address_connector() -> Connect {
     Connect::from_fn(|host, segments| async move {
         connect_with(host.address().ok_or(io::ErrorKind::AddrNotAvailable)?, segments).await
     })

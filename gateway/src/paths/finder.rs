@@ -1,6 +1,8 @@
 //! The task that selects the gateways to watch, finds paths to all gateways, and applies the paths to channels and data
 //! planes.
 
+mod publish;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -8,8 +10,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_federation::RegistryStatus;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Dialer;
-use isthmus_federation::route::{Connect, DialRoute};
-use isthmus_model::decision::paths::{GatewayPath, Hop, PathObservations, Probe, SidecarPath};
+use isthmus_model::decision::paths::{Hop, PathObservations, Probe, SidecarPath};
 use isthmus_model::decision::watches::{HubCoverage, WatchCandidate, WatchInputs};
 use isthmus_model::health::{PeerHealth, PeerReachability, PeerTable, Reach, WatchTerms};
 use isthmus_model::name::ClusterName;
@@ -23,10 +24,9 @@ use tokio::time::{Instant, sleep};
 use super::attachments::Attachments;
 use super::peer::{ChannelPath, ProbedPeer, Prober};
 use super::resolver::GatewayResolver;
-use super::watchers::{OneWayClusters, WatcherStreams, watch_of};
+use super::watchers::{OneWayClusters, WatcherStreams, requested_terms};
 use super::{
-    Attacher, GatewayConnector, HealthSource, PathReport, PathSettings, PathTable, PeerPaths, Relay, hub_reports,
-    publish,
+    Attacher, GatewayConnector, HealthSource, PathSettings, PathTable, Relay, hub_reports, publish_if_changed,
 };
 use crate::sidecars::SidecarSources;
 
@@ -45,9 +45,6 @@ const URGENT_POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long all health watches use fast heartbeats after another gateway of this cluster goes down.
 const SIBLING_LOSS_ALERT_DURATION: Duration = Duration::from_secs(10);
-
-/// How long a newly joined gateway waits for its first copy of the registry before it reports a problem.
-const REGISTRY_OVERDUE_AFTER: Duration = Duration::from_secs(8);
 
 /// The round-trip time assumed for a dial-back path until it is measured.
 const DIAL_BACK_RTT_DEFAULT: Duration = Duration::from_millis(1_500);
@@ -149,12 +146,12 @@ impl PathFinder {
     fn run_round(&mut self, leader: Option<NodeId>, voters: &[NodeId]) {
         let (registry, health) =
             (self.inputs.registry.borrow().clone(), self.inputs.health.borrow_and_update().clone());
-        let (own, attached) = (self.inputs.own, &self.relay.attached());
-        let has_registry = !registry.predates(own);
+        let (own, attached) = (self.inputs.own, &self.relay.attached_gateways());
+        let has_registry = !registry.predates_node(own);
         self.refresh_members(&registry);
         self.apply_hub_reports(&registry, &health);
         let watchers = self.refresh_watchers();
-        let probes = &self.probe(&health, |id| !has_registry || attached.contains(&id));
+        let probes = &self.probe_peers(&health, |id| !has_registry || attached.contains(&id));
         let (cluster, members, avoided) =
             (&self.inputs.cluster.clone(), &*self.members.clone(), &self.avoided_relays(&health));
         let seen = PathObservations { own, cluster, members, peers: &health, probes, attached, avoided };
@@ -182,10 +179,10 @@ impl PathFinder {
         };
         self.one_way_clusters.update(self.watched.iter().filter_map(owes_stream).collect(), &self.streams);
         // Publish before rerouting channels and attaching to relays, because both read the report.
-        self.publish(&seen, &registry, &watchers);
+        self.publish_paths(&seen, &registry, &watchers);
         let may_attach = self.settings.may_use_relays || self.settings.has_no_address;
-        let relays =
-            seen.attachments(self.attachments.needs_relays(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
+        let relays = seen
+            .peers_to_attach_to(self.attachments.needs_relays(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
         let relays =
             relays.into_iter().filter(|_| may_attach).filter_map(|id| Some((id, self.peers.get(&id)?.address())));
         // Fast heartbeats make the relay request spare connections, so wait for its first health report before sending
@@ -230,14 +227,14 @@ impl PathFinder {
             if before.get(&name).is_none_or(|known| !known.same_channel(terms)) {
                 peer.link.wake();
             }
-            Some((*id, watch_of(terms)))
+            Some((*id, requested_terms(terms)))
         };
         self.peers.iter().filter_map(watch).collect()
     }
 
     /// Probes the watched gateways, and returns the results. `may_be_behind_nat` is used for gateways about which no
     /// hub reports.
-    fn probe(
+    fn probe_peers(
         &mut self,
         health: &PeerTable,
         may_be_behind_nat: impl Fn(NodeId) -> bool,
@@ -258,7 +255,7 @@ impl PathFinder {
             let is_doubted = peer.hub_reports.is_dialed.map_or_else(|| may_be_behind_nat(*id), |is_dialed| !is_dialed);
             probes.insert(*id, peer.probe(&mut self.prober, reach, is_doubted));
         }
-        self.prober.resolver.sweep();
+        self.prober.resolver.evict_unused();
         probes
     }
 
@@ -282,8 +279,8 @@ impl PathFinder {
         // Do not assume unprobed direct paths if this gateway forwards sidecars' sessions, because forwarding tries one
         // path at a time.
         let dials_freely = self.settings.sidecars != SidecarPath::Gateway
-            && !self.peers.values().any(|peer| matches!(peer.paths.hop(), Some(Hop::Proxy(_))));
-        let (chosen, relayed) = (seen.choose(|id| Some(&self.peers.get(&id)?.paths)), seen.reachable_via_relay());
+            && !self.peers.values().any(|peer| matches!(peer.paths.first_dial_hop(), Some(Hop::Proxy(_))));
+        let (chosen, relayed) = (seen.choose_paths(|id| Some(&self.peers.get(&id)?.paths)), seen.reachable_via_relay());
         let adopt = |(id, paths)| {
             let (peer, is_probed) = (self.peers.get_mut(&id)?, seen.probes.contains_key(&id));
             let is_heard = is_probed && seen.peers.get(&id).is_some_and(PeerHealth::has_health_stream);
@@ -305,7 +302,7 @@ impl PathFinder {
         watchers: &BTreeMap<NodeId, WatchTerms>,
     ) -> Option<(BTreeMap<NodeId, WatchTerms>, bool)> {
         let locality =
-            (!registry.predates(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
+            (!registry.predates_node(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
         let (unknown, size, started_at) = (PeerHealth::default(), self.peers.len(), self.started_at);
         let has_hub = self.peers.values().any(|peer| peer.hub_reports.latest.is_some());
         let member = |id, cluster, proximity| WatchCandidate {
@@ -352,7 +349,7 @@ impl PathFinder {
             needs_dial_back: self.attachments.needs_relays(),
             has_lost_sibling: others.iter().any(|other| other.cluster == seen.cluster && is_lost(other.health)),
         };
-        Some((situation.watches(), situation.depends_on_relays()))
+        Some((situation.choose_watches(), situation.depends_on_relays()))
     }
 
     fn publish_sources(&self, has_registry: bool) {
@@ -367,7 +364,7 @@ impl PathFinder {
             };
             has_registry.then(|| (*id, watch.map_or_else(hub, HealthSource::Stream)))
         };
-        publish(&self.state.0.sources, self.peers.iter().filter_map(source).collect());
+        publish_if_changed(&self.state.0.sources, self.peers.iter().filter_map(source).collect());
     }
 
     /// Updates the members from the registry, or from the seeds until the registry is available. Also applies the
@@ -375,7 +372,7 @@ impl PathFinder {
     fn refresh_members(&mut self, registry: &Arc<Registry>) {
         let last = self.last_registry.replace(registry.clone());
         if last.is_none_or(|last| !last.nodes().ptr_eq(registry.nodes())) {
-            let mut members = match registry.predates(self.inputs.own) {
+            let mut members = match registry.predates_node(self.inputs.own) {
                 true => self.seeds_with_join_peers(),
                 false => registry.members().map(|(id, node)| (*id, node.contact())).collect(),
             };
@@ -415,96 +412,12 @@ impl PathFinder {
 
     /// Saves the seeds to disk, for a start after `isthmus registry discard`.
     fn save_seeds(&mut self, registry: &Registry) {
-        let seeds = registry.seeds(self.inputs.own);
-        if !registry.predates(self.inputs.own) && seeds != self.seeds {
+        let seeds = registry.seed_contacts(self.inputs.own);
+        if !registry.predates_node(self.inputs.own) && seeds != self.seeds {
             if let Err(error) = self.inputs.data.write_json(&self.inputs.data.seeds_path(), &seeds) {
                 tracing::warn!(%error, "cannot save the other gateways' addresses to the seeds file");
             }
             self.seeds = seeds;
         }
-    }
-
-    fn publish(&self, seen: &PathObservations<'_>, registry: &Registry, watchers: &BTreeMap<NodeId, WatchTerms>) {
-        let PathSettings { acts_as_relay, may_use_relays, sidecars, mut control, .. } = self.settings;
-        if control.ip().is_unspecified() {
-            control.set_ip(self.inputs.sources.own_address());
-        }
-        let is_up = |id: &NodeId| seen.peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
-        let witnesses = seen.reporters();
-        let peers = self.peers.iter().map(|(id, peer)| {
-            let (contact, paths, failures) = (peer.contact.clone(), peer.paths.clone(), peer.failures.clone());
-            let reachable_from = if is_up(id) { None } else { witnesses.get(id).copied() };
-            (
-                *id,
-                PeerPaths {
-                    contact,
-                    paths,
-                    current: peer.current_path(),
-                    is_dialed: peer.is_dialed(),
-                    failures,
-                    reachable_from,
-                },
-            )
-        });
-        let is_registry_overdue =
-            registry.predates(self.inputs.own) && self.started_at.elapsed() >= REGISTRY_OVERDUE_AFTER;
-        if is_registry_overdue && !self.state.report().is_registry_overdue {
-            tracing::warn!("this gateway has not received the registry since joining: see `isthmus problem list`");
-        }
-        let report = PathReport {
-            peers: peers.collect(),
-            attachments: self.attachments.report(),
-            may_use_relays,
-            is_registry_overdue,
-            one_way_clusters: self.one_way_clusters.overdue.clone(),
-        };
-        publish(&self.state.0.report, report);
-        let (is_client, last) =
-            (|id| watchers.get(&id).is_some_and(|watch| watch.is_hub), self.state.0.links.borrow().clone());
-        publish(
-            &self.state.0.links,
-            seen.links(acts_as_relay && !registry.is_untrusted(seen.cluster), is_client, &last),
-        );
-
-        let own = (!*self.state.0.is_withdrawn.borrow()).then_some((self.inputs.own, control));
-        let siblings = registry.members().filter(|(id, node)| **id != self.inputs.own && node.cluster == *seen.cluster);
-        let controls: Vec<_> =
-            own.into_iter().chain(siblings.filter_map(|(id, node)| Some((*id, node.control?)))).collect();
-        let targets = self.peers.iter().filter(|(_, peer)| peer.contact.cluster != *seen.cluster).map(|(id, peer)| {
-            // If no path works, requests still try the channel's current path.
-            let mut targets = seen.dial_targets(*id, &peer.paths_or_current(), sidecars, &controls);
-            // An unprobed direct path may fail and fall back to a relay, so mark it as indirect.
-            targets.is_indirect |= !seen.probes.contains_key(id) && !peer.paths.standby.is_empty();
-            (*id, targets)
-        });
-        publish(&self.state.0.targets, targets.filter(|(_, targets)| !targets.addresses.is_empty()).collect());
-    }
-
-    fn reroute_channel(&self, id: NodeId, ChannelPath { path, is_default }: &ChannelPath) {
-        let Some(peer) = self.peers.get(&id) else { return };
-        let route = match path {
-            GatewayPath::Dial(_) if *is_default => None,
-            GatewayPath::Dial(hop) => {
-                let (connect, host) = self.prober.connector.for_hop(hop);
-                Some(DialRoute::new(connect, host))
-            }
-            GatewayPath::Relay(_, hop) => {
-                let (connect, host) = self.prober.connector.for_hop(hop);
-                Some(DialRoute::relayed(connect, host))
-            }
-            GatewayPath::DialBack => {
-                let relay = self.relay.clone();
-                let connect = Connect::from_fn(move |_, _| {
-                    let relay = relay.clone();
-                    async move { relay.open(id).await }
-                });
-                Some(DialRoute::relayed(connect, self.settings.control))
-            }
-        };
-        if route.is_some() && self.watched.contains_key(&id) {
-            let (Contact { cluster, gateway, .. }, path) = (&*peer.contact, self.state.report().describe(path));
-            tracing::info!(%cluster, %gateway, path, "the path to a gateway has changed");
-        }
-        self.prober.dialer.set_route(&peer.address(), route);
     }
 }

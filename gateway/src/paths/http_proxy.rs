@@ -34,7 +34,7 @@ enum ProxySource {
 }
 
 impl HttpProxy {
-    pub(super) fn configured(settings: &EastWestConfig) -> Option<Self> {
+    pub(super) fn from_config(settings: &EastWestConfig) -> Option<Self> {
         let rules = Matcher::builder().https(settings.proxy.as_ref()?.to_string()).build();
         Some(Self { rules, origin: ProxySource::Configuration(settings.proxy_credentials.clone()) })
     }
@@ -60,17 +60,17 @@ impl HttpProxy {
     }
 
     pub(super) fn applies_to(&self, host: &HostPort) -> bool {
-        self.intercept(host).is_some()
+        self.proxy_for(host).is_some()
     }
 
-    fn intercept(&self, host: &HostPort) -> Option<Intercept> {
+    fn proxy_for(&self, host: &HostPort) -> Option<Intercept> {
         self.rules.intercept(&format!("https://{host}").parse().ok()?)
     }
 
     /// Opens a tunnel to `host`. Its errors name the proxy, and never the credentials.
-    pub(super) async fn tunnel(&self, host: &HostPort, segments: Segments) -> io::Result<TcpStream> {
+    pub(super) async fn open_tunnel(&self, host: &HostPort, segments: Segments) -> io::Result<TcpStream> {
         let proxy =
-            self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY excludes this host from the proxy"))?;
+            self.proxy_for(host).ok_or_else(|| io::Error::other("NO_PROXY excludes this host from the proxy"))?;
         let tunnel = async {
             let credentials = match &self.origin {
                 ProxySource::Configuration(Some(file)) => Some(read_credentials(file).await?),
@@ -84,13 +84,15 @@ impl HttpProxy {
                 .await?;
             match read_status(&mut stream).await? {
                 200..=299 => Ok(stream),
-                status => Err(io::Error::other(format!("CONNECT failed with {status}: {}", self.remedy(status)))),
+                status => {
+                    Err(io::Error::other(format!("CONNECT failed with {status}: {}", self.advice_for_status(status))))
+                }
             }
         };
         tunnel.await.map_err(|error: io::Error| io::Error::other(format!("proxy {}: {error}", proxy.uri())))
     }
 
-    fn remedy(&self, status: u16) -> &'static str {
+    fn advice_for_status(&self, status: u16) -> &'static str {
         match status {
             407 if self.is_configured() => "check `east_west.proxy_credentials`; only Basic authentication works",
             407 => "check the user and password in HTTPS_PROXY; only Basic authentication works",

@@ -69,7 +69,7 @@ impl Outbound {
     }
 
     /// Removes this gateway's address from the views, so that data planes close the sessions that it forwards.
-    pub(crate) async fn withdraw(&self) {
+    pub(crate) async fn withdraw_address(&self) {
         if self.0.sessions.load(Ordering::Relaxed) > 0 {
             self.0.paths.0.is_withdrawn.send_replace(true);
             self.0.paths.0.wake_finder.notify_one();
@@ -94,10 +94,10 @@ impl Outbound {
         drop(pending);
         if !is_admitted {
             tracing::debug!(%peer, %cluster, "refused a session for another cluster: no sidecar is attached from there");
-            return metrics.handshake_failed(FailureReason::Name);
+            return metrics.count_failed_handshake(FailureReason::Name);
         }
-        let Ok(Some(upstream)) = timeout(DIAL_TIMEOUT, self.open(cluster)).await else {
-            return metrics.handshake_failed(FailureReason::Connect);
+        let Ok(Some(upstream)) = timeout(DIAL_TIMEOUT, self.connect_to_cluster(cluster)).await else {
+            return metrics.count_failed_handshake(FailureReason::Connect);
         };
         set_user_timeout(&upstream, SESSION_LIVENESS_TIMEOUT);
         if let Err(error) = splice::relay(client, read, upstream, metrics).await {
@@ -133,14 +133,14 @@ impl Outbound {
         paths
     }
 
-    async fn open(&self, cluster: &ClusterName) -> Option<TcpStream> {
+    async fn connect_to_cluster(&self, cluster: &ClusterName) -> Option<TcpStream> {
         for (id, path) in self.paths_to(cluster).into_iter().take(ATTEMPTS_MAX) {
             let opened: io::Result<TcpStream> = match &path {
                 // Always use small TCP segments, because a data plane can request them only for its own leg.
                 GatewayPath::Dial(hop) | GatewayPath::Relay(_, hop) => {
                     self.0.connector.open(hop, Segments::Small).await
                 }
-                GatewayPath::DialBack => self.0.relay.open(id).await,
+                GatewayPath::DialBack => self.0.relay.connect_to_gateway(id).await,
             };
             match opened {
                 Ok(stream) => return Some(stream),

@@ -127,7 +127,7 @@ impl ProbedPeer {
 
     /// Returns the names and addresses to try. A gateway of the same cluster is tried at its internal address instead
     /// of its registered hosts. An address that a peer has announced precedes its registered hosts.
-    fn hosts(&self, own: &ClusterName) -> Vec<HostPort> {
+    fn candidate_hosts(&self, own: &ClusterName) -> Vec<HostPort> {
         let Contact { cluster, east_west, hosts, .. } = &*self.contact;
         let newer = (self.default_address != *east_west).then(|| HostPort::from(self.default_address));
         let is_replaced = newer.is_some() && (cluster == own || *hosts == [HostPort::from(*east_west)]);
@@ -136,8 +136,8 @@ impl ProbedPeer {
     }
 
     /// Returns the preferred hops, and the fallback hops for when all of them fail. Records DNS errors in `failures`.
-    fn tiers(&mut self, prober: &mut Prober) -> [Tier; 2] {
-        let hosts = self.hosts(&prober.cluster);
+    fn hop_tiers(&mut self, prober: &mut Prober) -> [Tier; 2] {
+        let hosts = self.candidate_hosts(&prober.cluster);
         let (mut direct, mut proxied, prefers_proxy) = (Tier::new(), Tier::new(), prober.connector.prefers_proxy());
         let (direct_from, proxied_from) = if prefers_proxy { (hosts.len(), 0) } else { (0, hosts.len()) };
         self.failures = Vec::from_iter(hosts.is_empty().then(|| "the gateway advertises no address".to_owned()));
@@ -167,7 +167,7 @@ impl ProbedPeer {
     /// Returns the time left for an unprobed direct path to succeed before it falls back to relays. `None` for all
     /// other paths.
     pub(super) fn trial_time_left(&self) -> Option<Duration> {
-        let is_assumed = self.paths.hop().is_some() && !self.paths.standby.is_empty();
+        let is_assumed = self.paths.first_dial_hop().is_some() && !self.paths.standby.is_empty();
         is_assumed
             .then(|| self.link.call_timeout(DIRECT_TRIAL_TIMEOUT).saturating_sub(self.last_unwatched_at.elapsed()))
     }
@@ -199,7 +199,7 @@ impl ProbedPeer {
     /// stream uses that address. With `may_be_behind_nat`, the address is not assumed to work until the stream is up.
     pub(super) fn probe(&mut self, prober: &mut Prober, reach: Reach, may_be_behind_nat: bool) -> Vec<Probe> {
         self.default_address = prober.dialer.default_address(&self.address());
-        let [first, second] = self.tiers(prober);
+        let [first, second] = self.hop_tiers(prober);
         if let [(rank, hop)] = first.as_slice() {
             let is_current = self.current.as_ref().is_none_or(|way| way.path == GatewayPath::Dial(hop.clone()));
             if is_current && (reach == Reach::Up || (reach == Reach::Unknown && !may_be_behind_nat)) {
@@ -224,7 +224,7 @@ impl ProbedPeer {
         let (address, has_failed) = (self.address(), reach == Reach::Down);
         let run = |(rank, hop): (usize, Hop)| {
             let task = self.probes.entry(hop.clone()).or_insert_with(|| {
-                let probed = prober.dialer.link_with_route(&address, prober.connector.for_probe(&hop));
+                let probed = prober.dialer.link_with_route(&address, prober.connector.probe_route(&hop));
                 let first = if has_failed { ProbeStatus::Failed(NO_ANSWER.to_owned()) } else { ProbeStatus::Pending };
                 BackgroundTask::start(first, &prober.wake_finder, |outlet| {
                     probe::run(probed, self.link.clone(), has_failed, outlet)
@@ -293,7 +293,7 @@ impl ProbedPeer {
     }
 
     pub(super) fn is_dialed(&self) -> bool {
-        self.has_path && self.paths.hop().is_some()
+        self.has_path && self.paths.first_dial_hop().is_some()
     }
 
     pub(super) fn current_path(&self) -> GatewayPath {

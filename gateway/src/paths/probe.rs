@@ -25,7 +25,7 @@ pub(super) async fn run(probed: PeerLink, main: PeerLink, mut has_failed: bool, 
     let (mut was_open, mut backoff) = (false, main.backoff());
     loop {
         let opening = if was_open { Duration::ZERO } else { probed.call_timeout(CONNECT_ALLOWANCE) };
-        let mut pinged = pin!(probed.measure());
+        let mut pinged = pin!(probed.measure_round_trip());
         let pinged = match timeout(PING_TIMEOUT_BASE + probed.round_trip().hedge_delay() + opening, &mut pinged).await {
             Ok(pinged) => pinged,
             Err(_) => {
@@ -40,7 +40,9 @@ pub(super) async fn run(probed: PeerLink, main: PeerLink, mut has_failed: bool, 
                 has_failed = false;
                 verdict.report(ProbeStatus::Answers);
                 backoff.reset();
-                backoff.pause(if main.is_urgent() { PING_INTERVAL } else { main.jitter(QUIET_HEARTBEAT) }).await;
+                backoff
+                    .sleep_unless_woken(if main.is_urgent() { PING_INTERVAL } else { main.jitter(QUIET_HEARTBEAT) })
+                    .await;
             }
             // An open connection has closed, as happens when its certificate ends. Report a failure only if
             // reconnecting fails too.
@@ -48,7 +50,7 @@ pub(super) async fn run(probed: PeerLink, main: PeerLink, mut has_failed: bool, 
             (false, Err(status)) => {
                 has_failed = true;
                 verdict.report(ProbeStatus::Failed(root_cause(&status)));
-                tokio::join!(verdict.pause(), backoff.after_failure());
+                tokio::join!(verdict.wait_interval(), backoff.wait_after_failure());
             }
         }
     }

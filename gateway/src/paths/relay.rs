@@ -95,7 +95,7 @@ impl Relay {
     }
 
     /// The attached gateways.
-    pub(crate) fn attached(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn attached_gateways(&self) -> BTreeSet<NodeId> {
         self.0.attachments.borrow().keys().copied().collect()
     }
 
@@ -105,7 +105,7 @@ impl Relay {
     }
 
     /// Returns a connection to an attached gateway, for this gateway or a sidecar of its cluster.
-    pub(crate) async fn open(&self, node: NodeId) -> io::Result<TcpStream> {
+    pub(crate) async fn connect_to_gateway(&self, node: NodeId) -> io::Result<TcpStream> {
         let attachment = self.0.attachments.borrow().get(&node).cloned();
         attachment
             .ok_or_else(|| io::Error::other("the target gateway is not attached to this relay"))?
@@ -134,7 +134,7 @@ impl Relay {
     /// valid.
     pub(crate) fn accept_dial_back(&self, ticket: &Label, stream: TcpStream, permit: ConnectionPermit) -> bool {
         let attachment = attachment::node_of(ticket).and_then(|node| self.0.attachments.borrow().get(&node).cloned());
-        attachment.is_some_and(|attachment| attachment.redeem(ticket, stream, permit))
+        attachment.is_some_and(|attachment| attachment.redeem_ticket(ticket, stream, permit))
     }
 
     /// Returns the next hop from this gateway, in cluster `own`, to any gateway of `cluster` or to the given `gateway`.
@@ -190,7 +190,7 @@ impl Relay {
             permit.mark_pending().unless_evicted(attachment.take_connection(Some(peer)), shutdown, metrics).await;
         drop(attachment);
         let Some(taken) = taken else { return };
-        let Ok(upstream) = taken else { return metrics.handshake_failed(FailureReason::Connect) };
+        let Ok(upstream) = taken else { return metrics.count_failed_handshake(FailureReason::Connect) };
         set_user_timeout(&client, SESSION_LIVENESS_TIMEOUT);
         if let Some(Err(error)) = expelled.run_until_cancelled(splice::relay(client, read, upstream, metrics)).await {
             tracing::debug!(%target, %peer, %error, "a relayed connection ended");

@@ -49,7 +49,7 @@ impl GatewayResolver {
     }
 
     /// Forgets the names that were not asked for since the last call.
-    pub(super) fn sweep(&mut self) {
+    pub(super) fn evict_unused(&mut self) {
         self.names.retain(|_, (task, asked)| asked.take().inspect(|pause| task.set_interval(*pause)).is_some());
     }
 }
@@ -65,6 +65,6 @@ async fn resolve_periodically(host: HostPort, allows_loopback: bool, outlet: Tas
             }
         };
         outlet.report(last.clone());
-        outlet.pause().await;
+        outlet.wait_interval().await;
     }
 }

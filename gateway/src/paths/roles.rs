@@ -19,7 +19,11 @@ use super::{PathTable, PeerPaths};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// While this gateway is the leader, confirms the pending role of each cluster that it dials. Never returns.
-pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>, state: PathTable) {
+pub(crate) async fn confirm_pending_roles(
+    handle: Handle,
+    mut peers: watch::Receiver<Arc<PeerTable>>,
+    state: PathTable,
+) {
     loop {
         // Read health before paths, so that a gateway that is up through a relay is never paired with its previous
         // path.

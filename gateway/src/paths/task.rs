@@ -64,7 +64,7 @@ impl<T: PartialEq> TaskReporter<T> {
     }
 
     /// Waits before the next attempt.
-    pub(super) async fn pause(&self) {
+    pub(super) async fn wait_interval(&self) {
         let (began, mut pause) = (Instant::now(), self.watch_interval());
         loop {
             let length = *pause.borrow_and_update();

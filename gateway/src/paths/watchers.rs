@@ -44,13 +44,13 @@ impl Watchers {
 
     /// Whether any other gateway uses this gateway as its first hub.
     pub(crate) fn is_rendezvous(&self) -> bool {
-        self.0.borrow().values().any(|terms| watch_of(terms).is_first_hub)
+        self.0.borrow().values().any(|terms| requested_terms(terms).is_first_hub)
     }
 }
 
 /// Converts a stream's request to a `Watch`. Earlier versions expect to be watched back and do not report when they
 /// call, so they get `is_hub` and `is_calling`.
-pub(super) fn watch_of(terms: &watch::Sender<HealthRequest>) -> WatchTerms {
+pub(super) fn requested_terms(terms: &watch::Sender<HealthRequest>) -> WatchTerms {
     let HealthRequest { is_quiet, interest, .. } = *terms.borrow();
     let Interest { is_calling, is_hub, is_first_hub, .. } =
         interest.unwrap_or(Interest { is_calling: true, is_hub: true, ..Interest::default() });

@@ -41,7 +41,7 @@ pub(crate) async fn test_link(dialer: &Dialer, peer: &PeerAddress) -> Result<Lin
     for _ in (0..TEST_PING_LIMITS.0).take_while(|_| began.elapsed() < TEST_PING_LIMITS.1) {
         round_trips.record(ping(channel.clone()).await?);
     }
-    let download = measure(LinkClient::new(channel).download(Filler::default()).await?.into_inner()).await?;
+    let download = measure_throughput(LinkClient::new(channel).download(Filler::default()).await?.into_inner()).await?;
     let upload = LinkClient::new(dialer.dedicated_channel(peer)).upload(filler_stream()).await?.into_inner();
     Ok(LinkTest {
         cluster: peer.cluster.clone(),
@@ -57,7 +57,7 @@ fn filler_stream() -> impl Stream<Item = Filler> + Send + 'static {
 }
 
 /// Reads for [`TRANSFER_DURATION`], and returns the throughput during the second half.
-async fn measure(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
+async fn measure_throughput(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
     let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_DURATION);
     let (half, mut bytes) = (TRANSFER_DURATION / 2, 0);
     while let Ok(Some(piece)) = timeout_at(end, pieces.next()).await {
@@ -106,7 +106,7 @@ impl link_server::Link for LinkService {
 
     async fn upload(&self, request: Request<Streaming<Filler>>) -> Result<Response<Throughput>, Status> {
         let _permit = self.admit(&request)?;
-        measure(request.into_inner()).await.map(Response::new)
+        measure_throughput(request.into_inner()).await.map(Response::new)
     }
 }
 
@@ -121,6 +121,6 @@ mod tests {
             sleep(Duration::from_millis(if start.elapsed() < TRANSFER_DURATION / 4 { 100 } else { 10 })).await;
             Ok(Filler { data: vec![0; 1_250] })
         });
-        assert_eq!(measure(pieces).await.expect("measured").bits_per_second, 1_000_000);
+        assert_eq!(measure_throughput(pieces).await.expect("measured").bits_per_second, 1_000_000);
     }
 }

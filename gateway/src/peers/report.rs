@@ -148,16 +148,16 @@ impl HealthReporter {
             summary: last.report.summary.clone(),
         };
         if is_urgent || is_corrected {
-            report.summary = self.sign(&report, now.saturating_add(2 * renew_after + CLOCK_SKEW));
+            report.summary = self.sign_summary(&report, now.saturating_add(2 * renew_after + CLOCK_SKEW));
             *last = LastSummary { report: report.clone(), at: now, renew_after, renewals, ..*last };
         }
         report
     }
 
-    fn sign(&self, report: &OwnReport, expires_at: UnixMillis) -> Option<SignedSummary> {
+    fn sign_summary(&self, report: &OwnReport, expires_at: UnixMillis) -> Option<SignedSummary> {
         let key = self.identity.key().filter(|_| report.offered.services.len() <= SUMMARY_SERVICES_MAX)?;
         summary::encode_signed(
-            &with_common_fields(health::whole(&report.offered), report.activity),
+            &with_common_fields(health::full_update(&report.offered), report.activity),
             expires_at,
             key.public(),
             |text| key.sign(text).ok(),
@@ -171,10 +171,10 @@ pub(super) fn offered_services(view: &View, now: UnixMillis) -> ExportedHealth {
         ready: drain::advertised_instances(capacity.ready, since, now),
         ..*capacity
     };
-    let variants = within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());
-    let instances = within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
+    let variants = select_within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());
+    let instances = select_within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
     let count = |sidecars: &SidecarGroups| sidecars.iter().map(|group| group.ids.len()).sum();
-    let sidecars = within_limit(&view.offered_sidecars, SIDECARS_PER_CLUSTER_MAX, count);
+    let sidecars = select_within_limit(&view.offered_sidecars, SIDECARS_PER_CLUSTER_MAX, count);
     let Some(since) = view.draining else {
         return ExportedHealth { services: view.offered.clone(), instances, variants, sidecars };
     };
@@ -203,7 +203,7 @@ pub(super) fn offered_services(view: &View, now: UnixMillis) -> ExportedHealth {
 }
 
 /// Selects services whose `count` sums to at most `limit`, with a fair share for each namespace.
-fn within_limit<T>(
+fn select_within_limit<T>(
     all: &OrdMap<ServiceName, Arc<[T]>>,
     limit: usize,
     count: impl Fn(&Arc<[T]>) -> usize,

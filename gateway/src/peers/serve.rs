@@ -117,7 +117,7 @@ impl HealthService {
             summary: summary::diff_field(sent.report.summary.as_ref(), report.summary.as_ref())
                 .filter(|_| !is_outdated),
             ..with_common_fields(
-                health::changes(&sent.report.offered, &report.offered).unwrap_or_else(health::heartbeat),
+                health::delta_update(&sent.report.offered, &report.offered).unwrap_or_else(health::heartbeat),
                 report.activity,
             )
         };
@@ -137,7 +137,8 @@ impl HealthService {
         is_sibling: bool,
         updates: mpsc::Sender<Result<HealthUpdate, Status>>,
     ) {
-        let (mut sent, mut due_at, mut links) = (WatcherState::default(), Instant::now(), self.paths.links());
+        let (mut sent, mut due_at, mut links) =
+            (WatcherState::default(), Instant::now(), self.paths.watch_reachability());
         loop {
             let (request, current) = (*terms.borrow_and_update(), links.borrow_and_update().clone());
             if let Some(update) = self.next_update(&mut sent, (request, is_sibling), current, due_at <= Instant::now())

@@ -54,7 +54,7 @@ impl PeerWatcher {
                 // Wait for the aborted task, so that it cannot write to the table later.
                 task.abort();
                 let _ = task.await;
-                watcher.dialer.link(&address).release();
+                watcher.dialer.link(&address).release_channel();
             }
             for (id, (address, watch)) in now.keys().filter_map(|id| Some((*id, wanted(id)?))) {
                 let stream = streams.entry(id).or_insert_with(|| {

@@ -360,7 +360,7 @@ mod tests {
         let live = Live::default();
         let calls = ["own", "west", "east"].map(|cluster| edge("shop/web", "own", cluster));
         let calls = calls.map(|edge| (edge, CallCounts { count: 1, ..CallCounts::default() }));
-        live.record("a", Duration::from_secs(1), calls);
+        live.record_calls("a", Duration::from_secs(1), calls);
         for (asking, hears_all, expected) in [("own", true, 3), ("west", false, 1), ("north", false, 0)] {
             assert_eq!(visible_calls(&live, hears_all, asking, true).await.history.len(), expected, "{asking}");
         }

@@ -104,7 +104,7 @@ impl WatchedPeer {
         // marked down.
         let (mut lenient, mut backoff, began) = (0, self.link.backoff(), Instant::now());
         loop {
-            let request = self.request(&mut pace);
+            let request = self.build_request(&mut pace);
             match self
                 .wait_or_mark_down(
                     health::watch(self.link.channel(), request),
@@ -147,11 +147,11 @@ impl WatchedPeer {
                 None => {}
             }
             lenient = 0;
-            backoff.after_failure().await;
+            backoff.wait_after_failure().await;
         }
     }
 
-    fn request(&self, pace: &mut WatchPacing) -> HealthRequest {
+    fn build_request(&self, pace: &mut WatchPacing) -> HealthRequest {
         let WatchTerms { is_fast, is_calling, is_hub, is_first_hub } = *pace.watch_mode.borrow_and_update();
         let interest =
             Interest { quiet_heartbeat_ms: pace.quiet_heartbeat.as_millis() as u32, is_calling, is_hub, is_first_hub };
@@ -164,7 +164,7 @@ impl WatchedPeer {
     async fn measure_round_trips(&self) -> Infallible {
         let (mut backoff, mut quiet_since) = (self.link.backoff(), Instant::now());
         loop {
-            let took = timeout(DIAL_TIMEOUT, self.link.measure()).await.ok().and_then(Result::ok);
+            let took = timeout(DIAL_TIMEOUT, self.link.measure_round_trip()).await.ok().and_then(Result::ok);
             let round_trip = self.link.round_trip().median();
             self.publish(PeerHealth { round_trip, ..self.last_health() }, false);
             if self.link.is_urgent() {
@@ -178,7 +178,7 @@ impl WatchedPeer {
                 }
                 _ => (quiet_since.elapsed() * 2).min(QUIET_PING_INTERVAL_MAX),
             };
-            backoff.pause(self.link.jitter(pause).max(PING_INTERVAL)).await;
+            backoff.sleep_unless_woken(self.link.jitter(pause).max(PING_INTERVAL)).await;
         }
     }
 
@@ -235,7 +235,7 @@ impl WatchedPeer {
             };
             let has_paused = request.is_quiet && began.elapsed() > QUIET_HEARTBEAT_MIN;
             let Some(message) = message else {
-                request = self.request(pace);
+                request = self.build_request(pace);
                 match self
                     .wait_or_mark_down(
                         HealthClient::new(self.link.channel()).tune(request),
@@ -303,7 +303,9 @@ impl WatchedPeer {
             let registry = self.watcher.registry.borrow().clone();
             let links = match health.is_outdated() {
                 true => links::decode_lists(message, registry.members().map(|(id, _)| *id))?,
-                false => links::apply(health.links.as_deref().unwrap_or(&ReachabilityReport::default()), message)?,
+                false => {
+                    links::apply_delta(health.links.as_deref().unwrap_or(&ReachabilityReport::default()), message)?
+                }
             };
             health.links = Some(Arc::new(if is_trusted { links } else { links.only_undialable() }));
         }

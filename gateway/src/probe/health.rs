@@ -32,7 +32,9 @@ const CHECKS_MAX: usize = 4_096;
 fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>> {
     let checked = catalog.services.iter().filter_map(|(name, service)| Some((name, service, service.health.as_ref()?)));
     let checks = checked.flat_map(|(name, service, settings)| {
-        service.ready().filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings)))
+        service
+            .ready_endpoints()
+            .filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings)))
     });
     checks.take(CHECKS_MAX).collect()
 }
@@ -41,7 +43,8 @@ fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>
 pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item = (&ServiceName, String)> {
     let running = wanted_checks(catalog);
     catalog.services.iter().filter(|(_, service)| service.health.is_some()).filter_map(move |(name, service)| {
-        let checks = service.ready().map(|endpoint| (endpoint.address, service.health_check_key(name, endpoint)));
+        let checks =
+            service.ready_endpoints().map(|endpoint| (endpoint.address, service.health_check_key(name, endpoint)));
         let mut unchecked =
             checks.filter(|(_, check)| !check.as_ref().is_some_and(|check| running.contains_key(check)));
         let (address, check) = unchecked.next()?;
@@ -97,7 +100,7 @@ impl HealthChecker {
         let mut known: Option<Health> = None;
         loop {
             let (settings, began) = (self.settings.borrow_and_update().clone(), Instant::now());
-            let health = Health::record_result(known, &settings, self.passes().await, Instant::now());
+            let health = Health::record_result(known, &settings, self.run_check().await, Instant::now());
             if known.replace(health).map(|before| before.is_healthy) != Some(health.is_healthy) {
                 let CheckKey { service, address, .. } = &self.key;
                 if first_round.is_none() || !health.is_healthy {
@@ -117,7 +120,7 @@ impl HealthChecker {
         }
     }
 
-    async fn passes(&self) -> bool {
+    async fn run_check(&self) -> bool {
         let (_turn, CheckKey { address, path, .. }) = (self.permits.acquire().await, &self.key);
         let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
         let answer = Box::pin(timeout(CHECK_TIMEOUT, probe.run(*address))).await;

@@ -89,7 +89,7 @@ impl AdminState {
         let snapshot = self.snapshots.borrow().clone();
         GatewaySnapshot {
             config: self.config.clone(),
-            empty_services: self.empty_services.still_empty(&snapshot),
+            empty_services: self.empty_services.still_without_instances(&snapshot),
             snapshot,
             registry: self.registry.borrow().clone(),
             status: self.status.borrow().clone(),
@@ -143,12 +143,12 @@ impl GatewaySnapshot {
             exports: self.exports_of(&self.config.cluster),
             services: self.registry.exports().len(),
             problems: problems.iter().filter(|problem| problem.severity != "notice").count() + suppressed,
-            survives: self.survival().describe(),
+            survives: self.fault_tolerance().describe(),
             losses: None,
             ongoing: None,
             services_stale_for_ms: self.millis_since(self.source.stale_since.map(Into::into)),
             vips: self.vips(),
-            issuance: self.issuance(),
+            issuance: self.issuance_status(),
             without_landlock: api::WithoutLandlock {
                 gateway: self.plugins.values().any(|plugin| plugin.lacks_landlock),
                 sidecars: self.sidecars_without_landlock,
@@ -219,7 +219,7 @@ impl GatewaySnapshot {
             problem(format!("cluster {name}"), "warning", &why)
         });
         let others = registry
-            .chain(self.outages())
+            .chain(self.outage_problems())
             .chain(self.inbound_reachability_problems())
             .chain(clocks)
             .chain(self.clock_problem())
@@ -254,7 +254,7 @@ impl GatewaySnapshot {
             .chain(self.missing_backends())
             .chain(self.missing_keepers())
             .chain(self.shared_exports());
-        let problems = problems.chain(self.conflicts()).chain(self.membership_problems()).collect();
+        let problems = problems.chain(self.export_conflicts()).chain(self.membership_problems()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
 
@@ -300,7 +300,7 @@ impl GatewaySnapshot {
     }
 
     /// Returns the command prefix that runs `program` against `cluster`, with `--context` if needed.
-    pub(crate) fn command_in(&self, program: &str, cluster: &str) -> String {
+    pub(crate) fn command_prefix(&self, program: &str, cluster: &str) -> String {
         match self.is_in_pod && cluster != self.config.cluster.as_str() {
             true => format!("{program} --context {}{cluster}", api::CONTEXT_OF),
             false => program.to_owned(),
@@ -313,7 +313,7 @@ impl GatewaySnapshot {
         // If no administrator is reachable, use this cluster, which a takeover makes an administrator.
         let reached = self.registry.members().filter(|(id, _)| self.reach_of(**id) != Reach::Down);
         let mut candidates = std::iter::once(own).chain(reached.map(|(_, node)| &node.cluster));
-        self.command_in(
+        self.command_prefix(
             "isthmus",
             candidates.find(|cluster| self.registry.is_administrator(cluster)).unwrap_or(own).as_str(),
         )

@@ -82,7 +82,7 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         answers.send_replace(BTreeMap::from([("/keys", answer)]));
         fetcher.issuers.expire();
         fetcher.fetch();
-        assert!(matches!(fetcher.issuers.next().await, CacheEvent::Fetched(..)));
+        assert!(matches!(fetcher.issuers.next_event().await, CacheEvent::Fetched(..)));
         assert_eq!(known(&fetcher), [expected]);
     }
     fetcher.issuers.follow(&BTreeSet::new());

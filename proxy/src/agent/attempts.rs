@@ -85,7 +85,7 @@ impl AttachAttempts {
     /// Returns the gateway and authentication method for the next attempt, which is assumed to fail until
     /// [`record_success`](Self::record_success) is called. Without a certificate (`certified` is false), attempts at a
     /// control port always use the token.
-    pub fn next(&mut self, certified: bool) -> (ControlAddr, AuthMethod) {
+    pub fn next_attempt(&mut self, certified: bool) -> (ControlAddr, AuthMethod) {
         let gateway = self.gateways[self.next].clone();
         let round = self.failed as usize / self.gateways.len();
         self.next = (self.next + 1) % self.gateways.len();
@@ -127,34 +127,34 @@ mod tests {
     #[test]
     fn gateways_take_turns_and_proofs_change_with_each_round() {
         let mut attempts = AttachAttempts::new(vec![gateway(1), gateway(2)]);
-        let tried: Vec<_> = (0..6).map(|_| attempts.next(true)).collect();
+        let tried: Vec<_> = (0..6).map(|_| attempts.next_attempt(true)).collect();
         let expected = [AuthMethod::Certificate, AuthMethod::Token, AuthMethod::Certificate]
             .into_iter()
             .flat_map(|proof| [(gateway(1), proof), (gateway(2), proof)]);
         assert_eq!(tried, expected.collect::<Vec<_>>());
         attempts.record_success();
-        assert_eq!(attempts.next(true), (gateway(1), AuthMethod::Certificate));
-        assert_eq!(attempts.next(false), (gateway(2), AuthMethod::Token));
+        assert_eq!(attempts.next_attempt(true), (gateway(1), AuthMethod::Certificate));
+        assert_eq!(attempts.next_attempt(false), (gateway(2), AuthMethod::Token));
     }
 
     #[test]
     fn learnt_gateways_follow_configured_ones_and_are_replaced() {
         let port = |number: u16| SocketAddr::from(([127, 0, 0, 1], number));
         let mut attempts = AttachAttempts::new(vec![gateway(1)]);
-        attempts.next(true);
+        attempts.next_attempt(true);
         attempts.set_learnt_ports(&[port(1), port(2), port(3)]);
-        let tried: Vec<_> = (0..4).map(|_| attempts.next(true).0).collect();
+        let tried: Vec<_> = (0..4).map(|_| attempts.next_attempt(true).0).collect();
         assert_eq!(tried, [1, 2, 3, 1].map(gateway));
         attempts.set_learnt_ports(&[port(3)]);
-        assert_eq!((attempts.next(true).0, attempts.next(true).0), (gateway(1), gateway(3)));
+        assert_eq!((attempts.next_attempt(true).0, attempts.next_attempt(true).0), (gateway(1), gateway(3)));
         attempts.set_learnt_ports(&(10..100).map(port).collect::<Vec<_>>());
         assert_eq!(attempts.gateways.len(), GATEWAYS_MAX);
         attempts.set_learnt_ports(&[]);
-        assert_eq!(attempts.next(true).0, gateway(1));
+        assert_eq!(attempts.next_attempt(true).0, gateway(1));
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
         let mut local = AttachAttempts::new(vec![socket.clone()]);
         local.set_learnt_ports(&[port(2)]);
-        assert_eq!((local.next(true).0, local.next(true).0), (socket.clone(), socket));
+        assert_eq!((local.next_attempt(true).0, local.next_attempt(true).0), (socket.clone(), socket));
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
         let mut attempts = AttachAttempts::new(vec![socket.clone()]);
         for certified in [false, true, true] {
-            assert_eq!(attempts.next(certified), (socket.clone(), AuthMethod::User));
+            assert_eq!(attempts.next_attempt(certified), (socket.clone(), AuthMethod::User));
         }
     }
 
@@ -170,12 +170,12 @@ mod tests {
     fn waits_double_from_100_ms_to_2_s_and_differ() {
         let mut attempts = AttachAttempts::new(vec![gateway(1)]);
         let millis = |attempts: &AttachAttempts, random| attempts.next_backoff(random).as_millis();
-        attempts.next(true);
+        attempts.next_attempt(true);
         assert_eq!((millis(&attempts, 0), millis(&attempts, 100)), (100, 200));
-        attempts.next(true);
+        attempts.next_attempt(true);
         assert_eq!((millis(&attempts, 0), millis(&attempts, 200)), (200, 400));
         for _ in 0..100 {
-            attempts.next(true);
+            attempts.next_attempt(true);
         }
         assert_eq!((millis(&attempts, 0), millis(&attempts, 1000)), (1000, 2000));
         attempts.record_success();

@@ -48,17 +48,26 @@ pub(super) async fn connect(
     let authority = config.trust_domain.gateway_sni();
     let port = match gateway {
         ControlAddr::Port(address) => Some(*address),
-        ControlAddr::Host(host) => Some(in_time(look_up(host)).await?),
+        ControlAddr::Host(host) => Some(with_connect_timeout(look_up(host)).await?),
         ControlAddr::Socket(_) => None,
     };
     match (gateway, port) {
         (_, Some(address)) => {
             let tls = tls_config(config, identity, proof);
-            let stream = match in_time(handshake(config.workload_address, address, tls.clone(), &authority)).await {
+            let stream = match with_connect_timeout(handshake(
+                config.workload_address,
+                address,
+                tls.clone(),
+                &authority,
+            ))
+            .await
+            {
                 // The root may have been replaced while this sidecar was switched off.
-                Err(error) if shows_certificate(config, proof) && error.is_unknown_root() => {
+                Err(error) if presents_certificate(config, proof) && error.is_unknown_root() => {
                     let former = config.trust_domain.former_gateway_sni();
-                    in_time(handshake(config.workload_address, address, tls, &former)).await.map_err(|_| error)?
+                    with_connect_timeout(handshake(config.workload_address, address, tls, &former))
+                        .await
+                        .map_err(|_| error)?
                 }
                 stream => stream?,
             };
@@ -67,15 +76,15 @@ pub(super) async fn connect(
         (ControlAddr::Port(_) | ControlAddr::Host(_), None) => Err(AgentSessionError::Closed),
         (ControlAddr::Socket(path), None) => {
             let unreachable = |source| AgentSessionError::Socket { path: path.clone(), source };
-            let stream = in_time(async { UnixStream::connect(path).await.map_err(unreachable) }).await?;
+            let stream = with_connect_timeout(async { UnixStream::connect(path).await.map_err(unreachable) }).await?;
             control_client(Box::new(stream), &authority).await
         }
     }
 }
 
 /// Whether the sidecar presents its client certificate, if it has one.
-fn shows_certificate(config: &AgentConfig, proof: AuthMethod) -> bool {
-    proof == AuthMethod::Certificate || matches!(config.introduction, BootstrapAuth::ServiceAccount { .. })
+fn presents_certificate(config: &AgentConfig, auth_method: AuthMethod) -> bool {
+    auth_method == AuthMethod::Certificate || matches!(config.introduction, BootstrapAuth::ServiceAccount { .. })
 }
 
 async fn look_up(host: &str) -> Result<SocketAddr, AgentSessionError> {
@@ -83,7 +92,9 @@ async fn look_up(host: &str) -> Result<SocketAddr, AgentSessionError> {
     found.next().ok_or_else(|| AgentSessionError::Connect(io::ErrorKind::NotFound.into()))
 }
 
-async fn in_time<T>(connecting: impl Future<Output = Result<T, AgentSessionError>>) -> Result<T, AgentSessionError> {
+async fn with_connect_timeout<T>(
+    connecting: impl Future<Output = Result<T, AgentSessionError>>,
+) -> Result<T, AgentSessionError> {
     let timeout = AgentSessionError::Timeout { what: "connection", after: CONNECT_WITHIN };
     tokio::time::timeout(CONNECT_WITHIN, connecting).await.map_err(|_| timeout)?
 }
@@ -96,11 +107,11 @@ async fn control_client(stream: Box<dyn GrpcIo>, authority: &str) -> Result<Cont
     Ok(ControlClient::new(grpc::channel(endpoint, stream).await?).max_decoding_message_size(UPDATE_BYTES_MAX))
 }
 
-fn tls_config(config: &AgentConfig, identity: &LiveIdentity, proof: AuthMethod) -> Arc<ClientConfig> {
+fn tls_config(config: &AgentConfig, identity: &LiveIdentity, auth_method: AuthMethod) -> Arc<ClientConfig> {
     const ALPN: &[&[u8]] = &[b"h2"];
     let own = config.trust_domain.clone();
     let expected: Expected = Arc::new(move |id| id.is_gateway() && id.trust_domain == own);
-    match (proof, &config.introduction) {
+    match (auth_method, &config.introduction) {
         // Present no client certificate: it may have expired, and the gateway would then reject the handshake.
         (AuthMethod::Token, BootstrapAuth::Token { token, .. }) => {
             pinned_client_config(token.root, token.federation.clone(), expected, None, ALPN)

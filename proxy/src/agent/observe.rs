@@ -85,10 +85,10 @@ async fn send_reports(
         tokio::select! {
             instruction = instructions.message() => {
                 let Some(Instruction { settings, report_interval, dry_run, taps, pooled }) = instruction? else { return Ok(()) };
-                comparisons.add_pooled(&decode_reports(&pooled).map_err(|error| Status::invalid_argument(error.to_string()))?);
+                comparisons.add_pooled_results(&decode_reports(&pooled).map_err(|error| Status::invalid_argument(error.to_string()))?);
                 if let Some(settings) = settings {
                     match decode_settings(settings) {
-                        Ok(settings) => metrics.telemetry.follow(Arc::new(settings)),
+                        Ok(settings) => metrics.telemetry.set_settings(Arc::new(settings)),
                         Err(error) => tracing::warn!(%error, "the gateway's log settings are of a later version: the last ones stay"),
                     }
                 }

@@ -114,13 +114,13 @@ pub(super) async fn run(
         AbortOnDropHandle::new(tokio::spawn(observing))
     });
     loop {
-        let event = session.next(&mut incoming).await?;
+        let event = session.next_event(&mut incoming).await?;
         session.handle_event(event)?;
     }
 }
 
-fn build_hello(agent: &Agent, proof: AuthMethod) -> Result<control::Hello, AgentSessionError> {
-    let (token_id, token_secret) = match (proof, &agent.config.introduction) {
+fn build_hello(agent: &Agent, auth_method: AuthMethod) -> Result<control::Hello, AgentSessionError> {
+    let (token_id, token_secret) = match (auth_method, &agent.config.introduction) {
         (AuthMethod::Token, BootstrapAuth::Token { token, .. }) => {
             (token.id.to_string(), token.secret.as_bytes().to_vec())
         }
@@ -165,7 +165,7 @@ async fn next_message(incoming: &mut Streaming<FromGateway>) -> Result<FromGatew
 }
 
 impl AgentSession<'_> {
-    async fn next(&mut self, incoming: &mut Streaming<FromGateway>) -> Result<SessionEvent, AgentSessionError> {
+    async fn next_event(&mut self, incoming: &mut Streaming<FromGateway>) -> Result<SessionEvent, AgentSessionError> {
         let renewable = self.requested.is_none();
         let certificate_due = self.requested.as_ref().map_or_else(Instant::now, |(_, until)| *until);
         let (mut questions, mut clients) = (Vec::new(), Vec::new());
@@ -261,9 +261,9 @@ impl AgentSession<'_> {
         Ok(())
     }
 
-    fn send_subscriptions(&mut self, questions: Vec<LookupKey>) {
+    fn send_subscriptions(&mut self, lookup_keys: Vec<LookupKey>) {
         let new: Vec<LookupKey> =
-            questions.into_iter().filter(|question| self.agent.questions.subscribe(question.clone())).collect();
+            lookup_keys.into_iter().filter(|question| self.agent.questions.subscribe(question.clone())).collect();
         let message: Ask = encode_subscriptions(new.iter());
         if message != Ask::default() {
             self.waiting.push_back(from_sidecar::Message::Ask(message));

@@ -131,12 +131,12 @@ pub struct Questions {
 impl Questions {
     /// Adds a subscription, or makes it the newest, and evicts the oldest if there are too many. Returns whether it is
     /// new.
-    pub fn subscribe(&mut self, question: LookupKey) -> bool {
-        let known = self.by_question.insert(question.clone(), self.next);
+    pub fn subscribe(&mut self, lookup_key: LookupKey) -> bool {
+        let known = self.by_question.insert(lookup_key.clone(), self.next);
         if let Some(age) = known {
             self.by_age.remove(&age);
         }
-        self.by_age.insert(self.next, question);
+        self.by_age.insert(self.next, lookup_key);
         self.next += 1;
         if self.by_age.len() > QUESTIONS_PER_SIDECAR_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
@@ -163,9 +163,9 @@ impl Questions {
 }
 
 /// Encodes subscriptions as one message.
-pub fn encode_subscriptions<'a>(questions: impl Iterator<Item = &'a LookupKey>) -> Ask {
+pub fn encode_subscriptions<'a>(lookup_keys: impl Iterator<Item = &'a LookupKey>) -> Ask {
     let mut ask = Ask::default();
-    for question in questions {
+    for question in lookup_keys {
         match question {
             LookupKey::Service(name) => ask.services.push(name.to_string()),
             LookupKey::Address(address) => ask.addresses.push(address.to_string()),

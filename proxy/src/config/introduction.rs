@@ -37,13 +37,13 @@ pub(super) struct Introduced {
     pub(super) token_source: Option<TokenSource>,
 }
 
-pub(super) fn read(top: &mut ConfigSection<'_>, beside: &Path) -> Option<Introduced> {
+pub(super) fn read(top: &mut ConfigSection<'_>, config_dir: &Path) -> Option<Introduced> {
     let ways = WAYS.into_iter().filter(|way| top.has(way)).count();
     let has_token = top.has("token") || top.has("token_file");
     let inline = |text: &str| text.parse().map(|token| (token, TokenSource::Inline));
-    let token = top.value("token", inline).or(top.value("token_file", |file| token_file(&beside.join(file))));
+    let token = top.value("token", inline).or(top.value("token_file", |file| token_file(&config_dir.join(file))));
     let socket = top.value("gateway_socket", absolute);
-    let account = top.optional_section("service_account", service_account);
+    let account = top.optional_section("service_account", read_service_account);
     top.refuse_empty_list("gateways");
     let gateways = top.list("gateways", GATEWAYS_MAX, str::parse::<SocketAddr>);
     if has_token {
@@ -80,8 +80,8 @@ pub(super) fn read(top: &mut ConfigSection<'_>, beside: &Path) -> Option<Introdu
     Some(Introduced { trust_domain, introduction, token_source: None })
 }
 
-/// Reads the section `service_account`, for a Kubernetes pod.
-fn service_account(section: &mut ConfigSection<'_>) -> Option<BootstrapAuth> {
+/// Reads the section `read_service_account`, for a Kubernetes pod.
+fn read_service_account(section: &mut ConfigSection<'_>) -> Option<BootstrapAuth> {
     let token_file = section.required("token_file", text);
     let root = section.required("root", |text| Digest::try_from(text.to_owned()));
     let gateway = section.required("gateway", text);

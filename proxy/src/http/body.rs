@@ -203,11 +203,11 @@ impl Body {
 
     /// Keeps `held` until the body is dropped, besides values held already.
     #[must_use]
-    pub fn holding(self, held: impl Send + 'static) -> Self {
+    pub fn hold_until_end(self, held: impl Send + 'static) -> Self {
         self.with_end_observer(PassiveGuard(held))
     }
 
-    /// Like [`holding`](Self::holding), but also notifies `held` when the body ends with trailers or an error.
+    /// Like [`hold_until_end`](Self::hold_until_end), but also notifies `held` when the body ends with trailers or an error.
     #[must_use]
     pub(crate) fn with_end_observer(mut self, held: impl BodyGuard) -> Self {
         self.held = match self.held {

@@ -93,7 +93,7 @@ impl IdleTimer {
 
     /// While this is held, a transfer is open and idle time counts.
     #[must_use]
-    pub fn part(&self) -> IdleHandle {
+    pub fn begin_transfer(&self) -> IdleHandle {
         self.0.parts.fetch_add(1, Ordering::Relaxed);
         self.note();
         IdleHandle(self.clone())
@@ -167,7 +167,7 @@ pub(super) struct BodyIdleHandle {
 
 impl BodyIdleHandle {
     pub(super) fn of(timer: &IdleTimer) -> Box<Self> {
-        Box::new(Self { part: timer.part(), over: None })
+        Box::new(Self { part: timer.begin_transfer(), over: None })
     }
 
     pub(super) fn timer(&self) -> &IdleTimer {

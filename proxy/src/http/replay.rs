@@ -101,7 +101,7 @@ impl Kept {
         Self { pieces: VecDeque::new(), given: 0, cost: 0, most, is_whole: true }
     }
 
-    fn next(&mut self) -> Option<ReplayFrame> {
+    fn next_frame(&mut self) -> Option<ReplayFrame> {
         if !self.is_whole {
             return self.pieces.pop_front();
         }
@@ -192,19 +192,19 @@ impl Drop for AttemptBody {
 
 impl AttemptBody {
     /// The state that this attempt reads from, unless another one has begun.
-    fn state(&self) -> Option<MutexGuard<'_, ReplayState>> {
+    fn lock_if_current(&self) -> Option<MutexGuard<'_, ReplayState>> {
         Some(self.source.state.lock()).filter(|state| state.attempt == self.attempt)
     }
 
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Some(mut state) = self.state() else {
+        let Some(mut state) = self.lock_if_current() else {
             return Poll::Ready(Some(Err(BodyError::Broken("another attempt has begun".into()))));
         };
         if Arc::strong_count(&self.source) == 1 {
             // There is no further attempt.
             state.kept.forget();
         }
-        match state.kept.next() {
+        match state.kept.next_frame() {
             Some(ReplayFrame::Data(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
             Some(ReplayFrame::Trailers(trailers)) => return Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
             None => {}
@@ -224,7 +224,7 @@ impl AttemptBody {
     }
 
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
-        if let Some(received) = self.state().as_mut().and_then(|state| state.received.as_mut()) {
+        if let Some(received) = self.lock_if_current().as_mut().and_then(|state| state.received.as_mut()) {
             received.buffer_small_frames(cx);
         }
     }
@@ -269,17 +269,17 @@ impl Replay {
 
     /// An unbuffered body: it can be sent again until an attempt has begun to read it.
     #[must_use]
-    pub fn once(received: RequestBody) -> Self {
+    pub fn unbuffered(received: RequestBody) -> Self {
         Self::streamed(received, 0)
     }
 
-    fn streamed(received: RequestBody, most: usize) -> Self {
+    fn streamed(received: RequestBody, replay_len_max: usize) -> Self {
         if received.is_end_stream() {
             return Self::Whole(Bytes::new(), None);
         }
         let state = ReplayState {
             received: Some(received),
-            kept: Kept::new(most),
+            kept: Kept::new(replay_len_max),
             attempt: 0,
             is_lent: false,
             held: Vec::new(),
@@ -434,7 +434,7 @@ mod tests {
         }
         // Nothing is kept without need.
         drop(replay);
-        let replay = Replay::once(body(3));
+        let replay = Replay::unbuffered(body(3));
         assert!(replay.is_intact());
         read(&mut replay.lend(), 1).await;
         assert!(!replay.is_intact());

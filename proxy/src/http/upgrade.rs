@@ -65,7 +65,7 @@ impl Switched {
     ///
     /// # Errors
     /// When the connection ended first, or did not switch.
-    pub async fn stream(self) -> io::Result<BoxedStream> {
+    pub async fn into_stream(self) -> io::Result<BoxedStream> {
         let switching = self.0.ok_or(io::ErrorKind::Unsupported)?;
         switching.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
@@ -139,7 +139,7 @@ impl PendingUpgrade {
 
     /// Returns the response for the client. If the upstream accepted the upgrade, the two streams are spliced until
     /// both end or `until` ends the tunnel. `held` is dropped afterwards.
-    pub(crate) fn answer(
+    pub(crate) fn respond_and_tunnel(
         self,
         mut response: Response<Body>,
         life: &Lifetime,
@@ -167,7 +167,7 @@ impl PendingUpgrade {
         let upstream = Switched::of(response.extensions_mut());
         let (mut parts, body) = response.into_parts();
         life.spawn(async move {
-            let joined = match tokio::try_join!(self.client.stream(), upstream.stream()) {
+            let joined = match tokio::try_join!(self.client.into_stream(), upstream.into_stream()) {
                 Ok((mut client, mut upstream)) => copy(&mut client, &mut upstream, until, None).await,
                 Err(error) => Err(error),
             };

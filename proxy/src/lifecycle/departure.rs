@@ -29,14 +29,15 @@ impl DataPlane {
         address: IpAddr,
         is_balanced: bool,
     ) -> Option<BoxFuture<'static, ()>> {
-        let mut before = InstanceHealth::of(&self.view(), service, address)?;
+        let mut before = InstanceHealth::for_instance(&self.view(), service, address)?;
         if is_balanced && before == InstanceHealth::Unready {
             return Some(Box::pin(ready(())));
         }
         let (mut views, service) = (self.watch_view(), service.clone());
         Some(Box::pin(async move {
             let has_left = |view: &Arc<View>| {
-                InstanceHealth::of(view, &service, address).is_some_and(|now| now < std::mem::replace(&mut before, now))
+                InstanceHealth::for_instance(view, &service, address)
+                    .is_some_and(|now| now < std::mem::replace(&mut before, now))
             };
             if views.wait_for(has_left).await.is_err() {
                 sleep(DRAIN_GRACE).await;
@@ -57,7 +58,7 @@ enum InstanceHealth {
 impl InstanceHealth {
     /// Returns the health of the instance at `address`. `None` if the view lacks the service, or the service does not
     /// close connections to departed instances.
-    fn of(view: &View, service: &ServiceName, address: IpAddr) -> Option<Self> {
+    fn for_instance(view: &View, service: &ServiceName, address: IpAddr) -> Option<Self> {
         let service = view.services.get(service).filter(|service| service.closes_connections())?;
         let ready = service.endpoints_at(address).iter().filter(|endpoint| endpoint.ready);
         Some(

@@ -52,7 +52,12 @@ impl MoveOffers {
 
     /// Hands a new connection from `source` to the migrating session that it belongs to. Closes it if no session
     /// matches.
-    pub(crate) async fn redeem(&self, plane: &DataPlane, mut tls: TlsStream<Movable<TcpStream>>, source: IpAddr) {
+    pub(crate) async fn accept_moved_connection(
+        &self,
+        plane: &DataPlane,
+        mut tls: TlsStream<Movable<TcpStream>>,
+        source: IpAddr,
+    ) {
         let mut secret = Secret::default();
         let read = timeout(MOVE_TIMEOUT, tls.read_exact(&mut secret)).await;
         // Not an error: a caller that races several paths closes all but one connection without sending anything.
@@ -65,7 +70,7 @@ impl MoveOffers {
         });
         match session {
             Some((_, session)) => drop(session.send((Box::new(tls), source))),
-            None => plane.metrics().handshake_failed(FailureReason::Identity),
+            None => plane.metrics().count_failed_handshake(FailureReason::Identity),
         }
     }
 
@@ -80,7 +85,7 @@ impl MoveOffers {
             tokio::select! {
                 continuation = &mut redeemed => return continuation.ok(),
                 // Resend the offer with the same secret, because the caller's `Ask` may have crossed it in flight.
-                _ = signals.next() => {}
+                _ = signals.next_signal() => {}
                 () = sleep_until(ends) => return None,
             }
         }
@@ -107,7 +112,7 @@ impl InboundMoves<'_> {
         loop {
             tokio::select! {
                 () = self.drain.wait_for_shutdown_notice(source) => sleep(MOVE_OFFER_DELAY).await,
-                _ = self.signals.next() => {}
+                _ = self.signals.next_signal() => {}
             }
             let Some(sidecar) = self.own_id() else { continue };
             let offered = self.offers.offer_move(self.caller, sidecar, &mut self.signals);

@@ -138,7 +138,7 @@ impl Listener {
     ) -> Result<(), Error> {
         let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
         self.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
-        if let Some(rule) = entry.routes.find_connection(port, is_tls.then_some(call.host.as_str())) {
+        if let Some(rule) = entry.routes.find_connection_rule(port, is_tls.then_some(call.host.as_str())) {
             let backend = route::pick_backend(plane, rule)?;
             if backend.external.is_none() {
                 return tunnel::to_backend(connection, backend, port, stream).await;
@@ -256,7 +256,7 @@ async fn find_external_host(plane: &DataPlane, original: SocketAddr) -> Result<O
         let mut searches = JoinSet::new();
         for call in calls.into_iter().take(RESOLVING_MAX) {
             let plane = plane.clone();
-            searches.spawn(async move { (plane.names().look_up(&call.host).await, call) });
+            searches.spawn(async move { (plane.dns_resolver().look_up(&call.host).await, call) });
         }
         while let Some(Ok((found, call))) = searches.join_next().await {
             match found {

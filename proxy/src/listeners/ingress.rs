@@ -16,7 +16,7 @@ use crate::http::server::DownstreamProtocol;
 use crate::metrics::FailureReason;
 use crate::net::accept::AcceptedConnection;
 use crate::net::handshake::{EXTERNAL_HANDSHAKE_WITHIN, accept_new};
-use crate::net::preface::{OpeningError, Preface, usable};
+use crate::net::preface::{OpeningError, Preface, ok_or_count_failure};
 use crate::net::socket::Prefixed;
 use crate::pipeline::context::{
     ConnectionScope, DownstreamPeer, IngressHandshake, IngressSecurity, Listener, ListenerRole,
@@ -39,8 +39,9 @@ struct IngressHandling {
 impl Listener {
     /// Selects the TLS settings and routes for a client that requests `server_name`. `None` if nothing matches.
     fn select_handling(&self, view: &View, client: IpAddr, server_name: Option<String>) -> Option<IngressHandling> {
-        let passes =
-            |routes: &RouteTable| server_name.as_deref().is_some_and(|name| routes.find_connection(name).is_some());
+        let passes = |routes: &RouteTable| {
+            server_name.as_deref().is_some_and(|name| routes.find_passthrough_rule(name).is_some())
+        };
         let (tls, bytes, chain) = match self.role.security()? {
             IngressSecurity::None => (None, None, None),
             IngressSecurity::Tls { .. } if passes(&view.routes) => (None, Some(view.routes.clone()), None),
@@ -96,7 +97,7 @@ impl Listener {
             let named = named
                 .map(Some)
                 .or_else(|error| if matches!(error, OpeningError::NoSni) { Ok(None) } else { Err(error) });
-            let Some(named) = usable(named, FailureReason::Tls, peer, &metrics) else { return };
+            let Some(named) = ok_or_count_failure(named, FailureReason::Tls, peer, &metrics) else { return };
             server_name = named;
         }
         let Some(IngressHandling { tls, tcp_routes, mut ingress }) =
@@ -111,7 +112,9 @@ impl Listener {
         };
         let Some(tls) = tls else {
             return match tcp_routes {
-                Some(routes) => Box::pin(tunnel::pass_on(connection(ingress), routes, Box::new(stream))).await,
+                Some(routes) => {
+                    Box::pin(tunnel::serve_ingress_passthrough(connection(ingress), routes, Box::new(stream))).await
+                }
                 None => connection(ingress).serve_http(Box::new(stream)).await,
             };
         };
@@ -130,7 +133,7 @@ impl Listener {
             tls.describe_client(negotiated.peer_certificates().unwrap_or_default(), &plane.view().site.federation);
         ingress.certificate = certificate.and_then(|certificate| HeaderValue::try_from(certificate).ok());
         match tcp_routes {
-            Some(routes) => Box::pin(tunnel::pass_on(connection(ingress), routes, stream)).await,
+            Some(routes) => Box::pin(tunnel::serve_ingress_passthrough(connection(ingress), routes, stream)).await,
             None => connection(ingress).serve_negotiated(protocol, stream).await,
         }
     }

@@ -72,7 +72,7 @@ async fn accept(istiod: &Istiod, connection: &mut Connection, stream: Prefixed<T
     let (metrics, address) = (connection.plane.metrics(), stream.get_ref().peer_addr().ok()?.ip().to_canonical());
     let refuse = |error: &dyn std::error::Error| {
         tracing::debug!(%address, %error, "a client with a sidecar of Istio is refused");
-        metrics.handshake_failed(FailureReason::Identity);
+        metrics.count_failed_handshake(FailureReason::Identity);
     };
     let credentials = istiod.credentials().inspect_err(|error| refuse(error)).ok()?;
     let (tls, pending) = (TlsAcceptor::from(credentials.server_config()), connection.permit.as_ref()?.mark_pending());

@@ -242,11 +242,11 @@ impl Listener {
         let serving = async move {
             let tune = |tls: &TlsStream<Movable<TcpStream>>| {
                 set_user_timeout(tls.get_ref().0.get_ref(), REMOTE_LIVENESS_TIMEOUT);
-                tls.get_ref().0.get_ref().kernel_socket().into_iter().for_each(send_queue::tune);
+                tls.get_ref().0.get_ref().kernel_socket().into_iter().for_each(send_queue::tune_send_queue);
             };
             if tls.get_ref().1.alpn_protocol() == Some(MOVE_ALPN) {
                 tune(&tls);
-                return Box::pin(self.offers.redeem(&plane, tls, source)).await;
+                return Box::pin(self.offers.accept_moved_connection(&plane, tls, source)).await;
             }
             let Some((mut tls, session)) = authenticate(tls, &plane, peer).await else { return };
             if !is_from_other_cluster(&session, &plane) {
@@ -255,7 +255,7 @@ impl Listener {
                     .await;
             }
             tune(&tls);
-            let switch = tls.get_mut().0.switch();
+            let switch = tls.get_mut().0.enable_migration();
             let (stream, signals) = Signals::wrap_stream(with_revocation_check(tls, &session), true);
             let moves = InboundMoves {
                 drain: &self.drain,
@@ -342,7 +342,7 @@ where
         Err(error) => error,
     };
     tracing::debug!(%error, peer = %address, "session refused");
-    plane.metrics().handshake_failed(error.reason());
+    plane.metrics().count_failed_handshake(error.reason());
     // A clean close shows the peer that none of its requests was read, so it may retry them elsewhere.
     if let Err(error) = tls.shutdown().await {
         tracing::debug!(%error, peer = %address, "cannot close a refused session cleanly");

@@ -78,10 +78,10 @@ fn pairs(metrics: &Metrics, has_exemplars: bool, text: &mut String) -> fmt::Resu
     let (connections, requests): (Vec<_>, Vec<_>) =
         pairs.iter().partition(|pair| pair.key.protocol == CallProtocol::Tcp);
     if !requests.is_empty() {
-        requests_of(&requests, &settings, has_exemplars, text)?;
+        write_request_metrics(&requests, &settings, has_exemplars, text)?;
     }
     if !connections.is_empty() {
-        connections_of(&connections, &settings, text)?;
+        write_connection_metrics(&connections, &settings, text)?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ fn write_label((name, value): &Label<'_>, text: &mut String) {
     text.push('"');
 }
 
-fn requests_of(
+fn write_request_metrics(
     pairs: &[&Arc<Pair>],
     settings: &TelemetrySettings,
     has_exemplars: bool,
@@ -212,7 +212,7 @@ fn requests_of(
 ) -> fmt::Result {
     let mut requests = MetricSeries::new("istio_requests", settings);
     for pair in pairs {
-        for (outcome, count) in &pair.counts().outcomes {
+        for (outcome, count) in &pair.lock_counts().outcomes {
             let code = ("response_code", outcome.code.to_string().into());
             let status = outcome.grpc_status.map(|status| ("grpc_response_status", status.to_string().into()));
             requests.add(&pair.key, [code, ("response_flags", outcome.flag.into())].into_iter().chain(status), *count);
@@ -222,7 +222,7 @@ fn requests_of(
     let mut durations = MetricSeries::new("istio_request_duration_milliseconds", settings);
     let mut lengths = ["istio_request_bytes", "istio_response_bytes"].map(|name| MetricSeries::new(name, settings));
     for pair in pairs {
-        let counts = pair.counts();
+        let counts = pair.lock_counts();
         durations.add(&pair.key, None, counts.milliseconds.clone());
         lengths.iter_mut().zip(&counts.lengths).for_each(|(series, sizes)| series.add(&pair.key, None, sizes.clone()));
     }
@@ -233,18 +233,18 @@ fn requests_of(
     sent.histograms("Lengths of the bodies of responses", &LENGTH_BOUNDS, false, text)
 }
 
-fn connections_of(pairs: &[&Arc<Pair>], settings: &TelemetrySettings, text: &mut String) -> fmt::Result {
+fn write_connection_metrics(pairs: &[&Arc<Pair>], settings: &TelemetrySettings, text: &mut String) -> fmt::Result {
     let mut sum = |name, help, read: fn(&Pair) -> u64| {
         let mut series = MetricSeries::new(name, settings);
         pairs.iter().for_each(|pair| series.add(&pair.key, [("response_flags", NONE.into())], read(pair)));
         series.counters(help, text)
     };
-    sum("istio_tcp_connections_opened", "Connections that began", |pair| pair.counts().opened)?;
+    sum("istio_tcp_connections_opened", "Connections that began", |pair| pair.lock_counts().opened)?;
     sum("istio_tcp_received_bytes", "Bytes that clients sent", |pair| pair.bytes[0].load(Ordering::Relaxed))?;
     sum("istio_tcp_sent_bytes", "Bytes that clients got", |pair| pair.bytes[1].load(Ordering::Relaxed))?;
     let mut closed = MetricSeries::new("istio_tcp_connections_closed", settings);
     for pair in pairs {
-        for (outcome, count) in &pair.counts().outcomes {
+        for (outcome, count) in &pair.lock_counts().outcomes {
             closed.add(&pair.key, [("response_flags", outcome.flag.into())], *count);
         }
     }
@@ -424,7 +424,7 @@ mod tests {
             rule("istio_request_bytes", true),
             rule("istio_request_duration_milliseconds", false),
         ];
-        metrics.1.telemetry.follow(Arc::new(settings));
+        metrics.1.telemetry.set_settings(Arc::new(settings));
         let text = text(&metrics, None);
         let found = |name: &str| text.lines().filter(|line| line.starts_with(name)).collect::<Vec<_>>();
         let requests = found("istio_requests_total");

@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use super::tcp::{TcpStream, simulated};
+use super::tcp::{TcpStream, simulated_network};
 use crate::metrics::{Direction, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
-use crate::net::socket::keep_alive;
+use crate::net::socket::enable_keepalive;
 use crate::on_wake::OnWake;
 
 /// Pause after an accept that failed for lack of resources (file descriptors, memory), so that the loop
@@ -170,15 +170,19 @@ impl LimitedListener {
     /// # Errors
     /// [`BindError`].
     pub fn bind(address: SocketAddr, direction: Direction) -> Result<Self, BindError> {
-        Self::bind_owned(address, AddressKind::Machine, direction)
+        Self::bind_with_kind(address, AddressKind::Machine, direction)
     }
 
     /// As [`bind`](Self::bind), for an address that may be on no interface.
     ///
     /// # Errors
     /// [`BindError`].
-    pub fn bind_owned(address: SocketAddr, owner: AddressKind, direction: Direction) -> Result<Self, BindError> {
-        let listener = GatedListener::bind(address, owner).map_err(|source| BindError { address, source })?;
+    pub fn bind_with_kind(
+        address: SocketAddr,
+        address_kind: AddressKind,
+        direction: Direction,
+    ) -> Result<Self, BindError> {
+        let listener = GatedListener::bind(address, address_kind).map_err(|source| BindError { address, source })?;
         Ok(Self { listener, direction, gate: None })
     }
 
@@ -219,7 +223,7 @@ impl LimitedListener {
                     let accepted = AcceptedConnection { stream, peer, life: tasks.life().clone(), permit };
                     tasks.life().spawn(handle(accepted));
                 }
-                Err(reason) => metrics.refuse(reason),
+                Err(reason) => metrics.count_refusal(reason),
             }
             std::future::ready(())
         })
@@ -310,12 +314,18 @@ pub(super) struct GatedListener {
 }
 
 impl GatedListener {
-    pub(super) fn bind(address: SocketAddr, owner: AddressKind) -> io::Result<Self> {
-        if let Some(network) = simulated() {
+    pub(super) fn bind(address: SocketAddr, address_kind: AddressKind) -> io::Result<Self> {
+        if let Some(network) = simulated_network() {
             return Ok(Self::with_queue(address, network.listen(address)));
         }
-        let listener = listen(address, owner)?;
-        Ok(Self { local: listener.local_addr()?, owner, listener: Some(listener), queue: None, open: None })
+        let listener = listen(address, address_kind)?;
+        Ok(Self {
+            local: listener.local_addr()?,
+            owner: address_kind,
+            listener: Some(listener),
+            queue: None,
+            open: None,
+        })
     }
 
     fn with_queue(local: SocketAddr, queue: mpsc::Receiver<TcpStream>) -> Self {
@@ -383,18 +393,18 @@ async fn wait_for_change(open: &mut Option<watch::Receiver<bool>>) {
     }
 }
 
-fn listen(address: SocketAddr, owner: AddressKind) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr, address_kind: AddressKind) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // A restart must not wait for the connections of the last process to time out.
     socket.set_reuse_address(true)?;
     // Linux lets an IPv4 socket bind any address of a local route, but an IPv6 socket only an interface's. IPv4 does not
     // need the option; without it, a range that is not routed here is an error.
-    if owner == AddressKind::RoutedRange && address.is_ipv6() {
+    if address_kind == AddressKind::RoutedRange && address.is_ipv6() {
         socket.set_freebind_v6(true)?;
     }
     // Requests and responses are written whole: Nagle's algorithm only adds delay. Connections inherit this option.
     socket.set_tcp_nodelay(true)?;
-    keep_alive(&socket, Keepalive::DEFAULT);
+    enable_keepalive(&socket, Keepalive::DEFAULT);
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

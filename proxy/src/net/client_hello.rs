@@ -50,7 +50,7 @@ pub enum ClientHelloError {
 ///
 /// # Errors
 /// As soon as the bytes cannot become a ClientHello with at most one valid name.
-pub fn sni(bytes: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
+pub fn parse_sni(bytes: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
     let mut message = Vec::new();
     let mut rest = bytes;
     loop {
@@ -65,7 +65,7 @@ pub fn sni(bytes: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
             return Err(ClientHelloError::NotTls);
         }
         let Some((header, after)) = rest.split_at_checked(RECORD_HEADER) else {
-            return more(consumed + RECORD_HEADER);
+            return need_more(consumed + RECORD_HEADER);
         };
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         if length == 0 {
@@ -75,23 +75,23 @@ pub fn sni(bytes: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
         message.extend_from_slice(available);
         if let Some(total) = message_length(&message)? {
             if message.len() >= total {
-                return server_name(&message[HANDSHAKE_HEADER..total]);
+                return find_server_name(&message[HANDSHAKE_HEADER..total]);
             }
             if available.len() == length {
                 rest = &after[length..];
                 continue;
             }
             let missing_here = (length - available.len()).min(total - message.len());
-            return more(bytes.len() + missing_here);
+            return need_more(bytes.len() + missing_here);
         }
         if available.len() < length {
-            return more(bytes.len() + 1);
+            return need_more(bytes.len() + 1);
         }
         rest = &after[length..];
     }
 }
 
-fn more(total: usize) -> Result<ClientHelloProgress, ClientHelloError> {
+fn need_more(total: usize) -> Result<ClientHelloProgress, ClientHelloError> {
     if total > CLIENT_HELLO_MAX { Err(ClientHelloError::TooLong) } else { Ok(ClientHelloProgress::NeedMore(total)) }
 }
 
@@ -125,12 +125,12 @@ impl<'a> ByteCursor<'a> {
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    fn vector8(&mut self) -> Result<&'a [u8], ClientHelloError> {
+    fn read_u8_prefixed(&mut self) -> Result<&'a [u8], ClientHelloError> {
         let length = self.u8()?;
         self.take(usize::from(length))
     }
 
-    fn vector16(&mut self) -> Result<&'a [u8], ClientHelloError> {
+    fn read_u16_prefixed(&mut self) -> Result<&'a [u8], ClientHelloError> {
         let length = self.u16()?;
         self.take(usize::from(length))
     }
@@ -140,40 +140,40 @@ impl<'a> ByteCursor<'a> {
     }
 }
 
-fn server_name(hello: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
+fn find_server_name(hello: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
     let mut hello = ByteCursor(hello);
     hello.take(2 + 32)?; // legacy_version, random
-    hello.vector8()?; // legacy_session_id
-    hello.vector16()?; // cipher_suites
-    hello.vector8()?; // legacy_compression_methods
+    hello.read_u8_prefixed()?; // legacy_session_id
+    hello.read_u16_prefixed()?; // cipher_suites
+    hello.read_u8_prefixed()?; // legacy_compression_methods
     if hello.is_empty() {
         return Ok(ClientHelloProgress::NoSni);
     }
-    let mut extensions = ByteCursor(hello.vector16()?);
+    let mut extensions = ByteCursor(hello.read_u16_prefixed()?);
     if !hello.is_empty() {
         return Err(ClientHelloError::Length);
     }
     let mut name = None;
     while !extensions.is_empty() {
         let kind = extensions.u16()?;
-        let data = extensions.vector16()?;
-        if kind == EXTENSION_SERVER_NAME && name.replace(one_name(data)?).is_some() {
+        let data = extensions.read_u16_prefixed()?;
+        if kind == EXTENSION_SERVER_NAME && name.replace(parse_single_name(data)?).is_some() {
             return Err(ClientHelloError::NotOneName);
         }
     }
     Ok(name.map_or(ClientHelloProgress::NoSni, ClientHelloProgress::Sni))
 }
 
-fn one_name(extension: &[u8]) -> Result<String, ClientHelloError> {
+fn parse_single_name(extension: &[u8]) -> Result<String, ClientHelloError> {
     let mut extension = ByteCursor(extension);
-    let mut list = ByteCursor(extension.vector16()?);
+    let mut list = ByteCursor(extension.read_u16_prefixed()?);
     if !extension.is_empty() {
         return Err(ClientHelloError::Length);
     }
     if list.is_empty() {
         return Err(ClientHelloError::NotOneName);
     }
-    let (kind, name) = (list.u8()?, list.vector16()?);
+    let (kind, name) = (list.u8()?, list.read_u16_prefixed()?);
     if kind != NAME_TYPE_HOST || !list.is_empty() {
         return Err(ClientHelloError::NotOneName);
     }

@@ -77,7 +77,7 @@ pub(crate) async fn copy(
     both.sockets().into_iter().for_each(reset_on_close);
     let copying = poll_fn(|cx| {
         if is_probe_due.swap(false, Ordering::Relaxed) {
-            both.probe(cx)?;
+            both.check_socket_errors(cx)?;
         }
         let copied = both.poll(cx);
         if both.to_server.is_broken() || both.to_client.is_broken() {
@@ -149,15 +149,15 @@ impl BidirectionalCopy<'_, '_> {
         if is_over { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    fn probe(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn check_socket_errors(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         for socket in self.sockets().into_iter().flatten().filter_map(TcpStream::kernel_socket) {
             socket.take_error()?.map_or(Ok(()), Err)?;
         }
         // A stream within a session has no socket to check, so probe it with an empty write.
         if self.to_server.has_ended() {
-            self.to_client.probe(cx, pinned(self.client));
+            self.to_client.probe_sink(cx, pinned(self.client));
         } else if self.to_client.has_ended() {
-            self.to_server.probe(cx, pinned(self.server));
+            self.to_server.probe_sink(cx, pinned(self.server));
         }
         Ok(())
     }

@@ -97,7 +97,7 @@ impl FlowWindow {
 
     /// Resolves when the window has to be set again. `is_set` says whether `h2` accepted the last change: it refuses a
     /// change until the peer has acknowledged the previous one.
-    pub(crate) async fn next(mut self, is_set: bool) -> Self {
+    pub(crate) async fn next_window(mut self, is_set: bool) -> Self {
         let grown = async { self.growth.as_mut()?.changed().await.ok() };
         tokio::select! {
             common = wait_for_base_window_change(self.common) => self.common = common,

@@ -82,7 +82,7 @@ async fn within<T>(
     let handshake = tokio::select! {
         handshake = timeout(limit, handshake) => handshake,
         () = pending.evicted() => {
-            metrics.handshake_failed(FailureReason::Displaced);
+            metrics.count_failed_handshake(FailureReason::Displaced);
             return None;
         }
     };
@@ -90,11 +90,11 @@ async fn within<T>(
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
-            metrics.handshake_failed(FailureReason::Tls);
+            metrics.count_failed_handshake(FailureReason::Tls);
             None
         }
         Err(_) => {
-            metrics.handshake_failed(FailureReason::Timeout);
+            metrics.count_failed_handshake(FailureReason::Timeout);
             None
         }
     }

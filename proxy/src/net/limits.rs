@@ -249,7 +249,7 @@ impl ConnectionPermit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn admit_another(&self) -> Result<Self, FailureReason> {
+    pub fn admit_same_source(&self) -> Result<Self, FailureReason> {
         self.limit.admit(self.source, &self.limit.state.limits)
     }
 
@@ -372,7 +372,7 @@ impl PendingConnection {
         stop: &CancellationToken,
         metrics: &Metrics,
     ) -> Option<T> {
-        self.wait_or_evict(reading, stop, || metrics.handshake_failed(FailureReason::Displaced)).await
+        self.wait_or_evict(reading, stop, || metrics.count_failed_handshake(FailureReason::Displaced)).await
     }
 
     /// Returns the result of `waiting`, and ends the pending state. `None` if the connection is evicted or its listener
@@ -383,7 +383,7 @@ impl PendingConnection {
         drain: &CancellationToken,
         metrics: &Metrics,
     ) -> Option<T> {
-        let count = || metrics.refuse(FailureReason::Displaced);
+        let count = || metrics.count_refusal(FailureReason::Displaced);
         self.wait_or_evict(waiting, drain, count).await
     }
 
@@ -474,8 +474,8 @@ mod tests {
     fn nested_connections_count_for_the_same_source() {
         let (gate, open) = gate();
         let outer = gate.try_admit(ip(1)).expect("room");
-        let within = [outer.admit_another().expect("room"), outer.admit_another().expect("room")];
-        assert_eq!((outer.admit_another().err(), open.get()), (Some(FailureReason::Source), 3));
+        let within = [outer.admit_same_source().expect("room"), outer.admit_same_source().expect("room")];
+        assert_eq!((outer.admit_same_source().err(), open.get()), (Some(FailureReason::Source), 3));
         drop(outer);
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 2)]));
         drop(within);

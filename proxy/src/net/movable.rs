@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
     }
 
     /// Enables migration, and returns the handle that supplies the next connection.
-    pub(crate) fn switch(&mut self) -> MoveSender<S> {
+    pub(crate) fn enable_migration(&mut self) -> MoveSender<S> {
         let (switch, next) = mpsc::channel(1);
         self.next = Some(next);
         MoveSender(switch)
@@ -272,7 +272,7 @@ mod tests {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
             let heard = runtime.expect("a runtime").block_on(async {
                 let [mut near, mut far] = <[_; 2]>::from(duplex(700)).map(Movable::new);
-                let (near_switch, far_switch) = (near.switch(), far.switch());
+                let (near_switch, far_switch) = (near.enable_migration(), far.enable_migration());
                 let moving = async {
                     for (pause, lag, room) in moves {
                         let (near, far) = duplex(room);
@@ -294,7 +294,7 @@ mod tests {
     async fn blocked_writer_drains_old_connection_and_missing_byte_is_an_error() {
         let ((old, mut old_peer), (new, mut new_peer)) = (duplex(64), duplex(64));
         let mut stream = Movable::new(old);
-        assert!(stream.switch().move_to(new).await);
+        assert!(stream.enable_migration().move_to(new).await);
         tokio::select! {
             _ = stream.write_all(&[0; 1_000]) => panic!("nothing reads the new connection"),
             written = old_peer.write_all(&[1; 1_000]) => written.expect("taken"),

@@ -94,25 +94,25 @@ impl OriginalSourceConnector {
     /// to a container.
     async fn connect_as(
         &self,
-        stand_in: EncodedCaller,
+        encoded_caller: EncodedCaller,
         application: SocketAddr,
         within: Duration,
     ) -> io::Result<Option<TcpStream>> {
         let last = *self.0.lock();
         let has_just_failed = last.is_some_and(|(at, was_in_force)| !was_in_force && at.elapsed() < TEST_RETRY_DELAY);
-        if has_just_failed || !self.test_snat_rule(stand_in, application.ip()).await {
+        if has_just_failed || !self.test_snat_rule(encoded_caller, application.ip()).await {
             return Ok(None);
         }
         let socket = new_socket(application, Keepalive::DEFAULT)?;
-        SockRef::from(&socket).set_ttl_v4(stand_in.ttl.into())?;
+        SockRef::from(&socket).set_ttl_v4(encoded_caller.ttl.into())?;
         // Defer the choice of the source port. Otherwise each connection would reserve a port for the whole pod, until
         // a minute after it closes.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
-        socket.bind((stand_in.address, 0).into())?;
+        socket.bind((encoded_caller.address, 0).into())?;
         let Some(stream) = timeout(within, connect_unless_dropped(socket, application)).await?? else {
             return Ok(None);
         };
-        if self.test_snat_rule(stand_in, application.ip()).await {
+        if self.test_snat_rule(encoded_caller, application.ip()).await {
             return Ok(Some(stream));
         }
         reset_on_close(Some(&stream));

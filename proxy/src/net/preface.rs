@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::client_hello::{self, CLIENT_HELLO_MAX, sni};
+use super::client_hello::{self, CLIENT_HELLO_MAX, parse_sni};
 use super::proxy_protocol;
 use super::tcp::TcpStream;
 use crate::metrics::{FailureReason, Metrics};
@@ -58,7 +58,7 @@ pub enum OpeningError {
 
 impl OpeningError {
     /// The metric label of a failed handshake, if it is one: `default` when the bytes read are at fault.
-    fn reason(&self, default: FailureReason) -> Option<FailureReason> {
+    fn failure_reason(&self, default: FailureReason) -> Option<FailureReason> {
         match self {
             Self::Nothing => None,
             Self::Timeout => Some(FailureReason::Timeout),
@@ -68,16 +68,16 @@ impl OpeningError {
 }
 
 /// The value read, or `None` after counting the failure: as `default` when the bytes read are at fault.
-pub fn usable<T>(
+pub fn ok_or_count_failure<T>(
     read: Result<T, OpeningError>,
     default: FailureReason,
     peer: SocketAddr,
     metrics: &Metrics,
 ) -> Option<T> {
     read.inspect_err(|error| {
-        if let Some(reason) = error.reason(default) {
+        if let Some(reason) = error.failure_reason(default) {
             tracing::debug!(%peer, %error, "a connection that cannot be routed");
-            metrics.handshake_failed(reason);
+            metrics.count_failed_handshake(reason);
         }
     })
     .ok()
@@ -109,7 +109,7 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
     /// # Errors
     /// See [`OpeningError`]; the connection must then be closed.
     pub async fn proxy_header(&mut self) -> Result<Option<SocketAddr>, OpeningError> {
-        let header = |bytes: &[u8]| match proxy_protocol::header(bytes)? {
+        let header = |bytes: &[u8]| match proxy_protocol::parse_header(bytes)? {
             proxy_protocol::ProxyHeaderProgress::NeedMore(total) => Ok(ParseStep::NeedMore(total)),
             proxy_protocol::ProxyHeaderProgress::Header(header) => Ok(ParseStep::Done(header)),
         };
@@ -139,7 +139,7 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
     /// # Errors
     /// See [`OpeningError`].
     pub async fn server_name(&mut self) -> Result<String, OpeningError> {
-        let name = |bytes: &[u8]| match sni(bytes)? {
+        let name = |bytes: &[u8]| match parse_sni(bytes)? {
             client_hello::ClientHelloProgress::NeedMore(total) => Ok(ParseStep::NeedMore(total)),
             client_hello::ClientHelloProgress::Sni(sni) => Ok(ParseStep::Done(sni)),
             client_hello::ClientHelloProgress::NoSni => Err(OpeningError::NoSni),
@@ -220,9 +220,11 @@ impl LoadBalancers {
         drop(pending);
         self.note(peer, &parsed_header);
         // A load balancer's own health check keeps its address.
-        let Some(client) = usable(parsed_header, FailureReason::ProxyHeader, peer, metrics)? else { return Some(peer) };
+        let Some(client) = ok_or_count_failure(parsed_header, FailureReason::ProxyHeader, peer, metrics)? else {
+            return Some(peer);
+        };
         if let Err(reason) = entry.move_to(client.ip()) {
-            metrics.refuse(reason);
+            metrics.count_refusal(reason);
             return None;
         }
         Some(client)

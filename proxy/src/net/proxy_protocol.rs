@@ -76,13 +76,13 @@ pub enum ProxyHeaderError {
 ///
 /// # Errors
 /// As soon as the bytes cannot become a header.
-pub fn header(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
+pub fn parse_header(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     if bytes.is_empty() {
         Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MIN))
     } else if starts_as(bytes, SIGNATURE) {
-        binary(bytes)
+        parse_v2(bytes)
     } else if starts_as(bytes, LINE_BEGIN) {
-        line(bytes)
+        parse_v1(bytes)
     } else {
         Err(ProxyHeaderError::NotProxy)
     }
@@ -95,7 +95,7 @@ fn starts_as(bytes: &[u8], begin: &[u8]) -> bool {
 }
 
 /// Version 1.
-fn line(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
+fn parse_v1(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     let within = &bytes[..bytes.len().min(LINE_LEN_MAX)];
     let Some(end) = within.windows(LINE_END.len()).position(|window| window == LINE_END) else {
         let missing = if within.ends_with(b"\r") { 1 } else { LINE_END.len() };
@@ -124,16 +124,16 @@ fn source_of_words(words: &str) -> Result<Option<SocketAddr>, ProxyHeaderError> 
         return Err(ProxyHeaderError::Line);
     };
     let source = match family {
-        Some("TCP4") => both::<Ipv4Addr>(source, destination)?,
-        Some("TCP6") => both::<Ipv6Addr>(source, destination)?,
+        Some("TCP4") => parse_source_ip::<Ipv4Addr>(source, destination)?,
+        Some("TCP6") => parse_source_ip::<Ipv6Addr>(source, destination)?,
         _ => return Err(ProxyHeaderError::Line),
     };
-    port(destination_port)?;
-    Ok(Some(SocketAddr::new(source, port(source_port)?)))
+    parse_port(destination_port)?;
+    Ok(Some(SocketAddr::new(source, parse_port(source_port)?)))
 }
 
 /// The first of two addresses of one family.
-fn both<A: FromStr + Into<IpAddr>>(source: &str, destination: &str) -> Result<IpAddr, ProxyHeaderError> {
+fn parse_source_ip<A: FromStr + Into<IpAddr>>(source: &str, destination: &str) -> Result<IpAddr, ProxyHeaderError> {
     match (source.parse::<A>(), destination.parse::<A>()) {
         (Ok(source), Ok(_)) => Ok(source.into()),
         _ => Err(ProxyHeaderError::Line),
@@ -141,13 +141,13 @@ fn both<A: FromStr + Into<IpAddr>>(source: &str, destination: &str) -> Result<Ip
 }
 
 /// A port as §2.1 writes it: digits, without a zero before others.
-fn port(text: &str) -> Result<u16, ProxyHeaderError> {
+fn parse_port(text: &str) -> Result<u16, ProxyHeaderError> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     text.parse().ok().filter(|_| is_plain).ok_or(ProxyHeaderError::Line)
 }
 
 /// Version 2.
-fn binary(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
+fn parse_v2(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     let Some((fixed, rest)) = bytes.split_first_chunk::<FIXED_LEN>() else {
         return Ok(ProxyHeaderProgress::NeedMore(FIXED_LEN));
     };
@@ -170,16 +170,16 @@ fn binary(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     let (source, fields) = match kind {
         // Unknown, or a client on a Unix socket of the load balancer's machine.
         0x00 | 0x31 => return Ok(ProxyHeaderProgress::Header(ProxyHeader { source: None, len })),
-        0x11 => addresses::<4>(block)?,
-        0x21 => addresses::<16>(block)?,
+        0x11 => parse_address_block::<4>(block)?,
+        0x21 => parse_address_block::<16>(block)?,
         _ => return Err(ProxyHeaderError::Kind),
     };
-    check(&bytes[..len], fields)?;
+    verify_tlvs(&bytes[..len], fields)?;
     Ok(ProxyHeaderProgress::Header(ProxyHeader { source: Some(source), len }))
 }
 
 /// The source address of a block, and the fields after its addresses: two of `N` bytes and two ports.
-fn addresses<const N: usize>(block: &[u8]) -> Result<(SocketAddr, &[u8]), ProxyHeaderError>
+fn parse_address_block<const N: usize>(block: &[u8]) -> Result<(SocketAddr, &[u8]), ProxyHeaderError>
 where
     IpAddr: From<[u8; N]>,
 {
@@ -190,7 +190,7 @@ where
 }
 
 /// Walks the fields at the end of `header`, and verifies its checksum if it has one.
-fn check(header: &[u8], mut fields: &[u8]) -> Result<(), ProxyHeaderError> {
+fn verify_tlvs(header: &[u8], mut fields: &[u8]) -> Result<(), ProxyHeaderError> {
     while !fields.is_empty() {
         let (&[kind, high, low], rest) = fields.split_first_chunk::<3>().ok_or(ProxyHeaderError::Length)?;
         let (value, rest) =

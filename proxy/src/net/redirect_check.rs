@@ -41,8 +41,8 @@ pub struct RedirectTest {
 impl RedirectTest {
     /// Runs the test in a pod with the address `own`: once, or if it is `required`, until it passes.
     pub async fn run(&self, own: IpAddr) {
-        let (mut quiet_until, service) = (Some(Instant::now() + WARNING_DELAY), self.destination(own).await);
-        while let Err(error) = attempt(service).await {
+        let (mut quiet_until, service) = (Some(Instant::now() + WARNING_DELAY), self.probe_destination(own).await);
+        while let Err(error) = probe_redirection(service).await {
             if !self.required {
                 return tracing::debug!(%error, "the redirection was not tested");
             }
@@ -58,7 +58,7 @@ impl RedirectTest {
 
     /// Resolves the Service's address. If DNS fails, returns a documentation address (RFC 5737, RFC 3849), which tests
     /// the rules equally well.
-    async fn destination(&self, own: IpAddr) -> SocketAddr {
+    async fn probe_destination(&self, own: IpAddr) -> SocketAddr {
         let found = timeout(WARNING_DELAY, lookup_host(&self.to)).await.ok().and_then(|found| found.ok()?.next());
         found.unwrap_or(match own {
             IpAddr::V4(_) => (Ipv4Addr::new(192, 0, 2, 1), PORT).into(),
@@ -67,7 +67,7 @@ impl RedirectTest {
     }
 }
 
-async fn attempt(service: SocketAddr) -> io::Result<()> {
+async fn probe_redirection(service: SocketAddr) -> io::Result<()> {
     let listener = match TcpListener::bind((loopback(service.is_ipv6()), PORT)).await {
         // The application has bound the port. Since it is running, an earlier sidecar in this network namespace has
         // passed the test.

@@ -45,7 +45,7 @@ fn largest_send_buffer() -> io::Result<usize> {
 
 /// Sets `TCP_NOTSENT_LOWAT` (tcp(7)) and the largest send buffer. With unsent bytes limited, only bytes in flight can
 /// fill the buffer.
-pub(crate) fn tune(stream: &tokio::net::TcpStream) {
+pub(crate) fn tune_send_queue(stream: &tokio::net::TcpStream) {
     let socket = SockRef::from(stream);
     let enlarge = |()| SEND_BUFFER.map_or(Ok(()), |size| socket.set_send_buffer_size(size));
     if let Err(error) = socket.set_tcp_notsent_lowat(UNSENT_MAX).and_then(enlarge) {
@@ -103,8 +103,8 @@ impl TunableStream {
     }
 
     /// Prepares the connection for a link between clusters.
-    pub fn tune(&mut self) {
-        self.stream.kernel_socket().into_iter().for_each(tune);
+    pub fn tune_for_wan(&mut self) {
+        self.stream.kernel_socket().into_iter().for_each(tune_send_queue);
         self.write_retry = Some(WriteRetry::default());
     }
 }

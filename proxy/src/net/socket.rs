@@ -22,7 +22,7 @@ use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
-use super::tcp::{TcpStream, simulated};
+use super::tcp::{TcpStream, simulated_network};
 
 /// Connects within `within`, without Nagle's delay.
 ///
@@ -45,7 +45,7 @@ pub(crate) async fn connect_with_keepalive(
 pub(crate) fn new_socket(address: SocketAddr, keepalive: Keepalive) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_nodelay(true)?;
-    keep_alive(&socket, keepalive);
+    enable_keepalive(&socket, keepalive);
     Ok(socket)
 }
 
@@ -58,7 +58,7 @@ pub async fn connect_with(address: SocketAddr, segments: Segments) -> io::Result
 }
 
 async fn open(address: SocketAddr, keepalive: Keepalive, segments: Segments) -> io::Result<TcpStream> {
-    if let Some(network) = simulated() {
+    if let Some(network) = simulated_network() {
         return network.connect(address).await;
     }
     let socket = new_socket(address, keepalive)?;
@@ -98,7 +98,7 @@ pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
 
 /// Sends TCP keepalive probes while `socket` is idle, so that NATs keep their entry and a peer that has vanished is noticed.
 /// The connections of a listener inherit this.
-pub fn keep_alive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, probes }: Keepalive) {
+pub fn enable_keepalive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, probes }: Keepalive) {
     let [time, interval] = [time_secs, interval_secs].map(|seconds| Duration::from_secs(seconds.into()));
     let probes = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(probes.into());
     if let Err(error) = SockRef::from(socket).set_tcp_keepalive(&probes) {

@@ -135,7 +135,7 @@ impl OneWay<'_> {
         let (copied, mut is_over) = self.copy(COPIED_FIRST).await?;
         let mut total = copied;
         if !is_over {
-            send_queue::tune(self.to.as_ref());
+            send_queue::tune_send_queue(self.to.as_ref());
             match new_pipe() {
                 Ok(pipe) => total += self.splice(&pipe).await?,
                 Err(_) => {

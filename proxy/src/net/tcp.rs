@@ -42,11 +42,11 @@ pub trait SimulatedStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::f
 }
 
 /// Installs a simulated network on this thread. `None` restores the kernel's network.
-pub fn simulate(network: Option<Arc<dyn VirtualNetwork>>) {
+pub fn set_simulated_network(network: Option<Arc<dyn VirtualNetwork>>) {
     NETWORK.set(network);
 }
 
-pub(crate) fn simulated() -> Option<Arc<dyn VirtualNetwork>> {
+pub(crate) fn simulated_network() -> Option<Arc<dyn VirtualNetwork>> {
     NETWORK.with_borrow(Clone::clone)
 }
 
@@ -71,7 +71,7 @@ impl TcpStream {
     /// # Errors
     /// The system's error.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        match simulated() {
+        match simulated_network() {
             Some(network) => network.connect(address).await,
             None => tokio::net::TcpStream::connect(address).await.map(Self::Kernel),
         }

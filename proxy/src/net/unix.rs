@@ -210,7 +210,7 @@ impl UnixServer {
         let (connections, cut_off) = (TaskTracker::new(), CancellationToken::new());
         let (bounds, stop) = (self.bounds, shutdown.clone());
         let serve = |stream, caller| {
-            let serving = connection(stream, caller, bounds, service.clone(), stop.clone());
+            let serving = serve_caller(stream, caller, bounds, service.clone(), stop.clone());
             cut_off.clone().run_until_cancelled_owned(serving)
         };
         self.accept(serve, &connections, &shutdown).await;
@@ -324,7 +324,7 @@ impl Drop for UnixSlot {
 
 /// Serves one connection until the client closes it, or `shutdown` and its streams have ended. There are no pings:
 /// a Unix socket closes with its process.
-async fn connection<S, B>(
+async fn serve_caller<S, B>(
     stream: UnixStream,
     caller: UnixCaller,
     bounds: Bounds,

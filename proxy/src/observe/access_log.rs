@@ -75,7 +75,7 @@ impl AccessLog {
     }
 
     /// Queues a line, if the settings select the request or an `AUDIT` policy matches it.
-    pub(super) fn note(&self, settings: &TelemetrySettings, details: &Details, ended: &CompletedCall<'_>) {
+    pub(super) fn log_call(&self, settings: &TelemetrySettings, details: &Details, ended: &CompletedCall<'_>) {
         let logged = &settings.logged;
         let filter = if ended.pair.key.reporter == ReporterSide::Source { &logged.client } else { &logged.server };
         let is_audited = details.audited.is_some();
@@ -83,7 +83,7 @@ impl AccessLog {
             return;
         }
         let is_limited = *filter == LogFilter::Errors && !is_audited;
-        if is_limited && !self.0.lines.lock().takes_error(settings.format) {
+        if is_limited && !self.0.lines.lock().try_admit_error(settings.format) {
             return;
         }
         LINE.with_borrow_mut(|text| {
@@ -155,7 +155,7 @@ impl AccessLog {
 
 impl PendingLines {
     /// Counts a failed request, and returns whether it is within [`ERRORS_PER_SECOND`].
-    fn takes_error(&mut self, format: AccessLogFormat) -> bool {
+    fn try_admit_error(&mut self, format: AccessLogFormat) -> bool {
         self.end_second();
         let failures = self.failures.get_or_insert_with(|| FailureWindow { begun: Instant::now(), count: 0, format });
         failures.count = failures.count.saturating_add(1);
@@ -223,7 +223,7 @@ mod tests {
     fn note(log: &AccessLog, settings: &TelemetrySettings, details: &Details, code: u16, flag: &'static str) {
         let (pair, outcome) = (pair(), PairOutcome { code, grpc_status: None, flag });
         let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_millis(12), lengths: [5, 70] };
-        log.note(settings, details, &ended);
+        log.log_call(settings, details, &ended);
     }
 
     fn taken(log: &AccessLog) -> Vec<String> {
@@ -297,15 +297,15 @@ mod tests {
         let pair = Pairs::new(9).get(PairKey { reporter, protocol, source, destination, service });
         let outcome = PairOutcome { code: 0, grpc_status: None, flag: NONE };
         let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_secs(3), lengths: [5, 70] };
-        log.note(&TelemetrySettings::default(), &details, &ended);
+        log.log_call(&TelemetrySettings::default(), &details, &ended);
         assert!(taken(&log).is_empty(), "it did not fail");
-        log.note(&settings, &details, &ended);
+        log.log_call(&settings, &details, &ended);
         let line: serde_json::Value = serde_json::from_str(&taken(&log)[0]).expect("JSON");
         let keys = ["method", "path", "bytes_received", "bytes_sent", "downstream_remote_address", "upstream_cluster"];
         let cluster = "outbound|5432||db.shop.svc.cluster.local";
         let expected = serde_json::json!([null, null, 5, 70, "10.0.0.9", cluster]);
         assert_eq!(serde_json::Value::from(keys.map(|key| line[key].clone()).to_vec()), expected);
-        log.note(&TelemetrySettings { format: AccessLogFormat::Text, ..settings }, &details, &ended);
+        log.log_call(&TelemetrySettings { format: AccessLogFormat::Text, ..settings }, &details, &ended);
         assert!(taken(&log)[0][25..].starts_with("] \"- - -\" 0 - via_upstream - \"-\" 5 70 3000 "));
     }
 

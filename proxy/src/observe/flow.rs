@@ -89,7 +89,9 @@ impl Drop for RequestFlow {
         let took = now.saturating_duration_since(self.started);
         self.pair.count_request(now, took, self.outcome, lengths);
         if let Some(details) = &self.details {
-            details.telemetry.ended(details, &CompletedCall { pair: &self.pair, outcome: self.outcome, took, lengths });
+            details
+                .telemetry
+                .record_call(details, &CompletedCall { pair: &self.pair, outcome: self.outcome, took, lengths });
         }
     }
 }
@@ -147,6 +149,6 @@ impl Drop for ConnectionFlow {
         let lengths = self.bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
         details
             .telemetry
-            .ended(details, &CompletedCall { pair: &self.pair, outcome, took: self.started.elapsed(), lengths });
+            .record_call(details, &CompletedCall { pair: &self.pair, outcome, took: self.started.elapsed(), lengths });
     }
 }

@@ -231,20 +231,20 @@ impl Pair {
         Self { key, counts: Mutex::new(counts), bytes: Default::default(), line: OnceLock::new() }
     }
 
-    pub(crate) fn counts(&self) -> MutexGuard<'_, PairCounts> {
+    pub(crate) fn lock_counts(&self) -> MutexGuard<'_, PairCounts> {
         self.counts.lock()
     }
 
     /// Whether the pair has had no traffic for [`KEPT_FOR`].
     fn is_over(&self) -> bool {
-        self.counts().last.elapsed() > KEPT_FOR
+        self.lock_counts().last.elapsed() > KEPT_FOR
     }
 
     /// Counts a request that ends `now`, with the lengths of its body and of the response's.
     pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: PairOutcome, lengths: [u64; 2]) {
-        let mut counts = self.counts();
+        let mut counts = self.lock_counts();
         counts.last = now;
-        counts.count(outcome);
+        counts.count_outcome(outcome);
         counts.milliseconds.add(&DURATION_BOUNDS, took.as_secs_f64() * 1e3);
         for (distribution, length) in counts.lengths.iter_mut().zip(lengths) {
             #[expect(clippy::cast_precision_loss, reason = "sums of lengths are read as floating-point numbers")]
@@ -256,7 +256,7 @@ impl Pair {
     /// [`EXEMPLAR_LASTS`].
     pub(crate) fn note_trace(&self, trace: u128, took: Duration) {
         let new = Exemplar { trace, value: took.as_secs_f64() * 1e3, at: SystemTime::now() };
-        let mut counts = self.counts();
+        let mut counts = self.lock_counts();
         let is_fresh = |known: &Exemplar| new.at.duration_since(known.at).is_ok_and(|age| age < EXEMPLAR_LASTS);
         if !counts.milliseconds.exemplar.as_ref().is_some_and(|known| known.value > new.value && is_fresh(known)) {
             counts.milliseconds.exemplar = Some(new);
@@ -265,20 +265,20 @@ impl Pair {
 
     /// Counts a connection that has begun.
     pub(crate) fn count_opened(&self) {
-        let mut counts = self.counts();
+        let mut counts = self.lock_counts();
         (counts.last, counts.opened) = (Instant::now(), counts.opened + 1);
     }
 
     /// Counts a connection that has ended.
     pub(crate) fn count_closed(&self, flag: &'static str) {
-        let mut counts = self.counts();
+        let mut counts = self.lock_counts();
         counts.last = Instant::now();
-        counts.count(PairOutcome { code: 0, grpc_status: None, flag });
+        counts.count_outcome(PairOutcome { code: 0, grpc_status: None, flag });
     }
 }
 
 impl PairCounts {
-    fn count(&mut self, mut outcome: PairOutcome) {
+    fn count_outcome(&mut self, mut outcome: PairOutcome) {
         let is_full = self.outcomes.len() >= OUTCOMES_MAX;
         if is_full && !self.outcomes.iter().any(|(known, _)| *known == outcome) {
             let grpc_status = outcome.grpc_status.map(|status| if status == 0 { 0 } else { 2 });
@@ -485,7 +485,7 @@ mod tests {
         for code in (400..450).chain([404]) {
             pair.count_request(Instant::now(), Duration::ZERO, outcome(code), [0, 10_001]);
         }
-        let counts = pair.counts();
+        let counts = pair.lock_counts();
         assert_eq!(counts.outcomes.len(), OUTCOMES_MAX);
         let count = |code| counts.outcomes.iter().find(|(known, _)| known.code == code).map(|(_, count)| *count);
         assert_eq!((count(404), count(400), count(449)), (Some(2), Some(50 - 16 + 1), None));

@@ -23,7 +23,7 @@ impl Pairs {
             (pair.key.reporter == ReporterSide::Source || pair.key.source.id.is_none()) && !pair.key.is_unlisted()
         };
         let calls = pairs.iter().filter(is_reported).filter_map(|pair| {
-            let tally = pair.take_tally()?;
+            let tally = pair.take_new_counts()?;
             Some((pair.edge(), tally))
         });
         (before.elapsed(), calls.collect())
@@ -50,9 +50,9 @@ impl Pair {
     }
 
     /// Returns the counts since the last call, or `None` if there are none.
-    fn take_tally(&self) -> Option<CallCounts> {
-        let mut counts = self.counts();
-        let now = counts.tally(self.key.protocol);
+    fn take_new_counts(&self) -> Option<CallCounts> {
+        let mut counts = self.lock_counts();
+        let now = counts.total_counts(self.key.protocol);
         let before = std::mem::replace(&mut counts.reported, now);
         let mut since = CallCounts {
             count: now.count.wrapping_sub(before.count),
@@ -67,7 +67,7 @@ impl Pair {
 impl PairCounts {
     /// Returns the total counts. They may wrap, as only their differences are reported.
     #[expect(clippy::cast_possible_truncation, reason = "the numbers wrap")]
-    fn tally(&self, protocol: CallProtocol) -> CallCounts {
+    fn total_counts(&self, protocol: CallProtocol) -> CallCounts {
         let ended = |wanted: fn(&PairOutcome) -> bool| {
             self.outcomes.iter().filter(|(outcome, _)| wanted(outcome)).map(|(_, count)| count).sum::<u64>()
         };

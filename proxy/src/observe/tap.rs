@@ -87,7 +87,7 @@ impl Taps {
     }
 
     /// Adds a finished request to each tap whose filter it matches.
-    pub(super) fn note(&self, details: &Details, ended: &CompletedCall<'_>) {
+    pub(super) fn record_call(&self, details: &Details, ended: &CompletedCall<'_>) {
         for tap in &*self.taps() {
             if !is_from(&tap.source, &ended.pair.key.source) {
                 continue;

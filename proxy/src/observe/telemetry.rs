@@ -111,12 +111,12 @@ impl TelemetrySinks {
     pub(crate) fn new(lines_dropped: Counter, spans_dropped: Counter) -> Self {
         let (log, spans) = (AccessLog::new(lines_dropped), Spans::new(spans_dropped));
         let telemetry = Self(Arc::new(TelemetryState { log, spans, ..TelemetryState::default() }));
-        telemetry.follow(Arc::default());
+        telemetry.set_settings(Arc::default());
         telemetry
     }
 
     /// Replaces the settings.
-    pub fn follow(&self, settings: Arc<TelemetrySettings>) {
+    pub fn set_settings(&self, settings: Arc<TelemetrySettings>) {
         self.0.is_tracing.store(settings.tracing.is_some(), Ordering::Relaxed);
         let PerSide { client, server } = &settings.logged;
         for (filter, [logs, logs_successes]) in [(client, &self.0.logs.client), (server, &self.0.logs.server)] {
@@ -167,10 +167,10 @@ impl TelemetrySinks {
     }
 
     /// Passes a finished request or connection to the taps, the access log and the span queue, as the settings select.
-    pub(super) fn ended(&self, details: &Details, ended: &CompletedCall<'_>) {
+    pub(super) fn record_call(&self, details: &Details, ended: &CompletedCall<'_>) {
         let (is_client, outcome) = (ended.pair.key.reporter == ReporterSide::Source, &ended.outcome);
         if !is_client && self.0.taps.is_on() && !ended.is_connection() {
-            self.0.taps.note(details, ended);
+            self.0.taps.record_call(details, ended);
         }
         let is_logged =
             ended.has_failed() || details.audited.is_some() || self.logs(is_client)[1].load(Ordering::Relaxed);
@@ -178,7 +178,7 @@ impl TelemetrySinks {
             return;
         }
         let settings = self.settings();
-        self.0.log.note(&settings, details, ended);
+        self.0.log.log_call(&settings, details, ended);
         let Some(trace) = &details.trace else { return };
         let reports = settings.tracing.as_ref().map(|tracing| &tracing.reports);
         if reports.is_some_and(|reports| if is_client { reports.client } else { reports.server }) {

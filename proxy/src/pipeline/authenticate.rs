@@ -46,9 +46,9 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
     // In reverse, so that the first token's claims overwrite the others': that is the token that policies evaluate.
     for (found, rule, token) in valid.iter().rev() {
         if !rule.forwards {
-            take_out(request, found)?;
+            remove_token(request, found)?;
         }
-        write(request.headers_mut(), rule, found, token);
+        write_token_headers(request.headers_mut(), rule, found, token);
     }
     Ok(valid.into_iter().next().map(|(.., token)| token))
 }
@@ -177,7 +177,7 @@ fn verify_token(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> 
 }
 
 /// Removes a token from the request. A cookie stays, because its header also has the application's cookies.
-fn take_out<T>(request: &mut Request<T>, found: &ExtractedToken<'_>) -> Result<(), Error> {
+fn remove_token<T>(request: &mut Request<T>, found: &ExtractedToken<'_>) -> Result<(), Error> {
     match found.place {
         TokenPlace::Header(name, _) => drop(request.headers_mut().remove(name.as_str())),
         TokenPlace::Parameter(name) => {
@@ -196,7 +196,7 @@ fn take_out<T>(request: &mut Request<T>, found: &ExtractedToken<'_>) -> Result<(
 }
 
 /// Writes the headers that the rule specifies for the application.
-fn write(headers: &mut HeaderMap, rule: &JwtRule, found: &ExtractedToken<'_>, token: &VerifiedJwt) {
+fn write_token_headers(headers: &mut HeaderMap, rule: &JwtRule, found: &ExtractedToken<'_>, token: &VerifiedJwt) {
     let mut write = |name: &str, value: &str| {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
             headers.insert(name, value);

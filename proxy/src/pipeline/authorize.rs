@@ -215,7 +215,7 @@ impl AuthzCall<'_> {
         let known = known.ok_or_else(|| membership::MembershipDenial::NoSuchPort(service.clone(), port))?;
         let at_gateway = called.filter(|_| site == InboundTarget::Gateway);
         let tls = at_gateway.and_then(|service| service.traffic_policy(port).tls.clone());
-        let pooling = called.map(|service| PoolSettings::of(service.traffic_policy(port))).unwrap_or_default();
+        let pooling = called.map(|service| PoolSettings::from_policy(service.traffic_policy(port))).unwrap_or_default();
         let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
         Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, pooling, istio, permitted })
     }

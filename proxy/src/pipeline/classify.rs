@@ -223,7 +223,7 @@ impl Detector {
     ///
     /// # Errors
     /// When reading from the client fails.
-    pub(crate) async fn read_both<C, S>(&mut self, client: &mut C, server: &mut S) -> io::Result<()>
+    pub(crate) async fn read_client_and_server<C, S>(&mut self, client: &mut C, server: &mut S) -> io::Result<()>
     where
         C: AsyncRead + Unpin,
         S: AsyncRead + Unpin,
@@ -352,7 +352,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 client.write_all(client_says).await.expect("written");
             };
-            let (read, ()) = tokio::join!(detector.read_both(&mut near, &mut far), speak);
+            let (read, ()) = tokio::join!(detector.read_client_and_server(&mut near, &mut far), speak);
             read.expect("no error");
             let detected = detector.into_detected();
             assert_eq!(detected.protocol, expected, "{client_says:?} {server_says:?}");
@@ -372,7 +372,7 @@ mod tests {
                 tokio::time::sleep(silence).await;
                 client.write_all(b"GET / HTTP/1.1\r\n").await.expect("written");
             };
-            let (read, ()) = tokio::join!(detector.read_both(&mut near, &mut far), speak);
+            let (read, ()) = tokio::join!(detector.read_client_and_server(&mut near, &mut far), speak);
             read.expect("no error");
             assert_eq!(detector.into_detected().protocol, expected);
         }

@@ -12,7 +12,7 @@ mod peer;
 mod record;
 mod workload;
 
-pub(crate) use connection::{Connection, ConnectionScope, client_of};
+pub(crate) use connection::{Connection, ConnectionScope, original_client_ip};
 pub(crate) use destination::{LastDestination, ServiceDestination};
 pub(crate) use error::{DENIED, Error, FAULT_INJECTED, NO_CAPACITY};
 pub(crate) use exchange::{DRY_RUN_HOST, Exchange, IsDryRun, dry_run_authority, is_dry_run, is_grpc};

@@ -198,7 +198,7 @@ impl DataPlane {
             let attempts = join_all(destinations.iter().map(|one| {
                 let deadline =
                     began + if one.is_pinned && !is_failover { DENIAL_CHECK_TIMEOUT } else { DRY_RUN_TIMEOUT };
-                self.attempt(dry_run, &head, one, deadline)
+                self.attempt_dry_run(dry_run, &head, one, deadline)
             }))
             .await;
             let is_decisive =
@@ -214,7 +214,7 @@ impl DataPlane {
         Ok(status)
     }
 
-    async fn attempt(
+    async fn attempt_dry_run(
         &self,
         dry_run: &DryRun,
         head: &Parts,
@@ -222,7 +222,7 @@ impl DataPlane {
         deadline: Instant,
     ) -> DryRunResponse {
         let request = OwnRequest {
-            head: Request::from_parts(head.clone(), RequestBody::ended()),
+            head: Request::from_parts(head.clone(), RequestBody::empty()),
             body: Replay::Whole(Bytes::new(), None),
             is_http2: false,
             client: dry_run.client.parse().ok(),
@@ -264,12 +264,12 @@ impl DataPlane {
         };
         let (rule, target) = {
             let request = request()?;
-            let head = MatchedHead::new(&request, [port; 2], routes.compare_paths())?;
+            let head = MatchedHead::new(&request, [port; 2], routes.has_path_match())?;
             let MatchedRule { rule, path } = routes.match_request(&head).ok_or_else(route::no_match)?;
             (rule, filter::rewritten_target(&RouteMatch { rule, matched: path, head: &head })?)
         };
         let mut targets = Vec::new();
-        for backend in self.backends(rule, dry_run.is_sent)? {
+        for backend in self.backends_to_check(rule, dry_run.is_sent)? {
             let destination =
                 Box::pin(route::for_requests(self, backend, CalledPort { extent: called.extent, port })).await?;
             let mut request = request()?;
@@ -285,7 +285,7 @@ impl DataPlane {
 
     /// Returns the rule's backends with a non-zero weight, or picks one backend if the request is really sent
     /// (`is_sent`).
-    fn backends<'a>(&self, rule: &'a RouteRule, is_sent: bool) -> Result<Vec<&'a RouteBackend>, Error> {
+    fn backends_to_check<'a>(&self, rule: &'a RouteRule, is_sent: bool) -> Result<Vec<&'a RouteBackend>, Error> {
         let refused =
             |how, status| Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the rule {how} status {status}")));
         match (&rule.action, rule.fault.as_ref().and_then(|fault| fault.abort)) {
@@ -311,7 +311,7 @@ async fn resolver_failure(service: &str) -> String {
 }
 
 fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<RequestBody>, Error> {
-    let mut head = Request::new(RequestBody::ended());
+    let mut head = Request::new(RequestBody::empty());
     *head.method_mut() = Method::from_bytes(dry_run.method.as_bytes()).map_err(Error::bad_request)?;
     *head.uri_mut() = Uri::from(PathAndQuery::try_from(dry_run.path.as_str()).map_err(Error::bad_request)?);
     let host = HeaderValue::try_from(format!("{}:{port}", service.host())).map_err(Error::bad_request)?;
@@ -342,7 +342,7 @@ pub(super) async fn answer_dry_run(plane: &DataPlane, endpoints: &LocalEndpoints
     let connecting = async {
         let mut last = Error::unavailable("no instance of the service accepts a connection");
         for address in &endpoints.addresses {
-            match plane.applications().try_connect(*address).await {
+            match plane.application_pool().try_connect(*address).await {
                 Ok(()) if endpoints.permitted.checks().is_empty() => return Ok(reply::empty(StatusCode::OK)),
                 Ok(()) => return Ok(reply::empty(EXTERNAL_CHECK_STATUS)),
                 Err(error) => last = Error::unavailable(error.to_string()),

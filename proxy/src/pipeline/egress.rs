@@ -46,7 +46,7 @@ pub(super) async fn serve_egress(
         return connect(connection, ExternalCall::clone(call), exchange, record).await;
     }
     if let Some(routes) = call.entry.routes.for_port(port) {
-        let head = MatchedHead::new(&exchange.request, [port; 2], routes.compare_paths())?;
+        let head = MatchedHead::new(&exchange.request, [port; 2], routes.has_path_match())?;
         let matched = evaluate_match(
             connection,
             routes.match_request(&head),
@@ -75,7 +75,7 @@ async fn connect(
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
-    if let Some(rule) = entry.routes.find_connection(port, Some(&call.host)) {
+    if let Some(rule) = entry.routes.find_connection_rule(port, Some(&call.host)) {
         let backend = route::pick_backend(plane, rule)?;
         if backend.external.is_none() {
             let destination =

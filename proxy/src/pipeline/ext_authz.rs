@@ -163,7 +163,7 @@ impl ExtAuthzCheck<'_> {
     async fn check_over_http(&self, check: &HttpCheck) -> Result<ExtAuthzResponse, BoxError> {
         let asked = &self.exchange.request;
         let target = PathAndQuery::try_from(format!("{}{}", check.path_prefix, self.target()));
-        let mut head = Request::new(RequestBody::ended());
+        let mut head = Request::new(RequestBody::empty());
         *head.method_mut() = original_method(asked).clone();
         *head.uri_mut() = target.map(Uri::from)?;
         for (name, value) in asked.headers() {
@@ -210,7 +210,7 @@ impl ExtAuthzCheck<'_> {
 
     async fn check_over_grpc(&self) -> Result<ExtAuthzResponse, BoxError> {
         let request = CheckRequest { attributes: Some(self.attributes()) };
-        let mut head = Request::new(RequestBody::ended());
+        let mut head = Request::new(RequestBody::empty());
         *head.method_mut() = Method::POST;
         *head.version_mut() = Version::HTTP_2;
         *head.uri_mut() = Uri::from_static("/envoy.service.auth.v3.Authorization/Check");
@@ -335,7 +335,7 @@ pub(super) async fn finish_authorization(
 ) -> Result<ExtAuthzDecision, Error> {
     let checks = permitted.checks().to_vec();
     connection.plane.metrics().count_dry_run(&permitted);
-    exchange.audited = permitted.audited().cloned();
+    exchange.audited = permitted.audit_match().cloned();
     if let Some(path) = permitted.into_path() {
         *exchange.request.uri_mut() = with_path(&path, exchange.request.uri())?;
     }

@@ -125,7 +125,7 @@ impl ExtProcStream {
         let frames = stream::unfold(messages, |mut messages: mpsc::Receiver<Bytes>| async move {
             Some((Ok(Frame::data(messages.recv().await?)), messages))
         });
-        let mut head = Request::new(RequestBody::ended());
+        let mut head = Request::new(RequestBody::empty());
         *head.method_mut() = Method::POST;
         *head.version_mut() = Version::HTTP_2;
         *head.uri_mut() = Uri::from_static("/envoy.service.ext_proc.v3.ExternalProcessor/Process");
@@ -133,7 +133,7 @@ impl ExtProcStream {
         head.headers_mut().insert(HOST, host.map_err(Error::bad_request)?);
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-        let body = Replay::once(RequestBody::derived(Made::new(Box::pin(frames), None), None));
+        let body = Replay::unbuffered(RequestBody::derived(Made::new(Box::pin(frames), None), None));
         let within = processor.timeout;
         let (plane, port) = (connection.plane.clone(), processor.port);
         let backend = RouteBackend::new(processor.service.clone(), port, 1);

@@ -27,10 +27,10 @@ use super::respond::{by_grpc, grpc_code};
 use crate::http::{Body, RequestBody};
 use crate::plugins::PluginProcess;
 
-/// Selects the running plug-ins that match `is_meant` for a request. CONNECT requests get none.
-fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&PluginProcess) -> bool) {
+/// Selects the running plug-ins that match `is_selected` for a request. CONNECT requests get none.
+fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_selected: impl Fn(&PluginProcess) -> bool) {
     let Some(running) = connection.plane.plugins().current().filter(|_| !exchange.is_connect) else { return };
-    let remaining: VecDeque<_> = running.iter().filter(|running| is_meant(running)).cloned().collect();
+    let remaining: VecDeque<_> = running.iter().filter(|running| is_selected(running)).cloned().collect();
     if !remaining.is_empty() {
         exchange.extensions = Some(Box::new(Extensions { passed: Vec::new(), remaining, is_target_changed: false }));
     }
@@ -77,7 +77,7 @@ async fn run_phase(
     while extensions.remaining.front().is_some_and(|running| running.plugin.phase <= phase)
         && let Some(running) = extensions.remaining.pop_front()
     {
-        let Some(link) = running.link().await else {
+        let Some(link) = running.wait_for_link().await else {
             if running.plugin.fails_open {
                 continue;
             }
@@ -89,16 +89,16 @@ async fn run_phase(
         let session = PluginStream { visit: visit.clone(), response: of_response };
         // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
-        let body = if is_bare { RequestBody::ended() } else { take_body(exchange) };
+        let body = if is_bare { RequestBody::empty() } else { take_body(exchange) };
         let (interims, may_be_read) = (body.interims(), !body.expects_continue());
         let mut changed = Changed::new(visit, of_request, false, body);
-        let head = head::of_request(&exchange.request, connection.listener.scheme());
+        let head = head::encode_request_headers(&exchange.request, connection.listener.scheme());
         match changed.send_headers(head, may_be_read).await {
             Ok(changes) => {
                 let changes = PluginMutations::read(changes, changed.is_resized());
                 extensions.is_target_changed |= changes.apply_to_request(&mut exchange.request);
                 if !is_bare {
-                    *exchange.request.body_mut() = changed.into_received(interims, changes.keeps_length);
+                    *exchange.request.body_mut() = changed.into_request_body(interims, changes.keeps_length);
                 }
                 extensions.passed.push(session);
             }
@@ -110,7 +110,7 @@ async fn run_phase(
             Err(fault) => {
                 let changed = changed.bypass(fault)?;
                 if !is_bare {
-                    *exchange.request.body_mut() = changed.into_received(interims, true);
+                    *exchange.request.body_mut() = changed.into_request_body(interims, true);
                 }
             }
         }
@@ -120,7 +120,7 @@ async fn run_phase(
 }
 
 fn take_body(exchange: &mut Exchange) -> RequestBody {
-    std::mem::replace(exchange.request.body_mut(), RequestBody::ended())
+    std::mem::replace(exchange.request.body_mut(), RequestBody::empty())
 }
 
 impl Extensions {

@@ -127,7 +127,7 @@ impl ExternalCall {
         let (mut addresses, mut reason) =
             (Vec::new(), "all of its addresses are loopback or reserved, or belong to a metadata service".to_owned());
         for (name, target) in names {
-            match plane.names().look_up(&name).await {
+            match plane.dns_resolver().look_up(&name).await {
                 Ok(found) => addresses.extend(found.iter().map(|address| SocketAddr::new(*address, target))),
                 Err(error) => reason = error.to_string(),
             }

@@ -84,9 +84,9 @@ pub(super) fn rewritten_target(route: &RouteMatch<'_, '_>) -> Result<Option<Uri>
         .map_err(|_| Error::bad_request("the rewritten path is not a valid request target"))
 }
 
-fn rewritten_path(rewrite: &PathRewrite, route: &RouteMatch<'_, '_>, written: &str) -> Result<String, Error> {
-    if rewrite.accepts_path(written) {
-        return Ok(rewrite.apply(route.matched, written));
+fn rewritten_path(rewrite: &PathRewrite, route: &RouteMatch<'_, '_>, original_path: &str) -> Result<String, Error> {
+    if rewrite.accepts_path(original_path) {
+        return Ok(rewrite.apply(route.matched, original_path));
     }
     Err(Error::new(StatusCode::URI_TOO_LONG, "the path is too long for the expression that rewrites it"))
 }

@@ -31,7 +31,7 @@ use super::affinity;
 use super::authorize::opaque;
 use super::context::{
     Connection, ConnectionScope, Error, Exchange, InboundTarget, NO_CAPACITY, RequestPeer, RequestRecord,
-    ServiceDestination, client_of,
+    ServiceDestination, original_client_ip,
 };
 use super::route::CalledPort;
 use crate::data_plane::DataPlane;
@@ -68,7 +68,7 @@ pub(super) async fn to_service(
     let (service, port) = (&destination.service, destination.port.port);
     let host = &|| format!("{}:{port}", service.name.host());
     let client = connection.peer.unauthenticated_address();
-    let client_address = client_of(connection, exchange.request.headers());
+    let client_address = original_client_ip(connection, exchange.request.headers());
     let (speaks_http2, headers) = (exchange.prefers_http2, exchange.mirror_headers.take());
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
     outgoing.client_address = client_address;
@@ -77,7 +77,7 @@ pub(super) async fn to_service(
     if received.is_end_stream() {
         drop(received);
     } else {
-        Box::pin(outgoing.read(received)).await?;
+        Box::pin(outgoing.buffer_body(received)).await?;
     }
     if let Some(rule) = rule.filter(|rule| !rule.mirrors.is_empty()) {
         let called = CalledPort { extent: destination.extent, port };
@@ -123,8 +123,12 @@ async fn send_with_retries(
     let mut attempts = {
         let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
         let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
-        let rules =
-            AttemptPolicy { safety: outgoing.safety(), retry: outgoing.retry, budget, deadline: outgoing.deadline };
+        let rules = AttemptPolicy {
+            safety: outgoing.retry_safety(),
+            retry: outgoing.retry,
+            budget,
+            deadline: outgoing.deadline,
+        };
         Attempts::new(destinations, outgoing.pick_criteria(client), Some(&outgoing.body), rules)
     };
     // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
@@ -135,13 +139,13 @@ async fn send_with_retries(
         let start = |pick: Pick, suspicion| {
             if !std::mem::take(&mut is_first) {
                 rejection = None;
-                outgoing.begin_next(plane, destination, other);
+                outgoing.record_retry(plane, destination, other);
             }
             other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
             let pair = Mutex::default();
             Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, suspicion }.run(pick)
         };
-        let Some(((pick, pair), result)) = attempts.next(&mut hedged, start).await else { break };
+        let Some(((pick, pair), result)) = attempts.next_result(&mut hedged, start).await else { break };
         other.record_attempt_end(cluster_of(&pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {
@@ -233,12 +237,12 @@ pub(super) async fn to_application(
     let ForwardTarget { addresses, protocol, tls, pooling, .. } = *servers;
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, protocol, host);
     let over_tls = outgoing.tls_pool(&connection.plane, tls)?;
-    let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
+    let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.application_pool());
     // An HTTP/2 server may refuse a stream that was already sent, and one that is taken for HTTP/1 the whole request. The
     // body is buffered for resending.
     let may_be_http2 = || outgoing.is_http2 || outgoing.prefers_http2 || is_grpc_web(outgoing.head.headers());
     let is_kept = !received.is_end_stream() && may_be_http2();
-    outgoing.body = if is_kept { Box::pin(Replay::prepare(received)).await? } else { Replay::once(received) };
+    outgoing.body = if is_kept { Box::pin(Replay::prepare(received)).await? } else { Replay::unbuffered(received) };
     let UpstreamRequest { body, is_http2, private, .. } = &outgoing;
     // A client with an NTLM or Negotiate login must stay with the address that it used last.
     let last_used = private.and_then(PrivateUpstream::destination);
@@ -271,7 +275,7 @@ pub(super) async fn to_application(
             }
             Err(error) => {
                 let reason = error.to_string();
-                last = match error.delivery(is_beside) {
+                last = match error.delivery_state(is_beside) {
                     Delivery::Ended => {
                         return Err(Error { delivery: DeliveryStatus::Closed, ..Error::no_response(reason) });
                     }

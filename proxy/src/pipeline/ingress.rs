@@ -81,7 +81,7 @@ pub(super) async fn serve_ingress(
         }
     }
     let head =
-        MatchedHead::new(&exchange.request, matched_ports(listener), routes.compare_paths(scheme, &called.host))?;
+        MatchedHead::new(&exchange.request, matched_ports(listener), routes.has_path_match(scheme, &called.host))?;
     let head = head.at_ingress(scheme, RequestClaims::Of(exchange.token.as_deref()));
     let found = routes.match_request(scheme, &called.host, &head);
     // JWT rules and external authorizers change headers, so another rule may match now.
@@ -154,7 +154,7 @@ fn route_at_ingress<'r>(
 ) -> Result<(rules::MatchedRule<'r>, &'r [NamespacedName]), Error> {
     let scheme = connection.listener.scheme();
     let ports = matched_ports(&connection.listener);
-    let head = MatchedHead::new(&exchange.request, ports, routes.compare_paths(scheme, host))?;
+    let head = MatchedHead::new(&exchange.request, ports, routes.has_path_match(scheme, host))?;
     routes.match_request(scheme, host, &head.at_ingress(scheme, claims)).ok_or_else(route::no_match)
 }
 

@@ -6,7 +6,7 @@ use http::Request;
 use isthmus_model::rules::http::RateLimit;
 use tokio::time::Instant;
 
-use super::context::{Connection, Error, client_of};
+use super::context::{Connection, Error, original_client_ip};
 use super::route::MatchedHead;
 use crate::http::RequestBody;
 
@@ -21,7 +21,7 @@ pub(super) fn check_rate_limits(
     head: &MatchedHead<'_>,
 ) -> Result<(), Error> {
     let limiter = connection.plane.limiter();
-    let client = client_of(connection, request.headers());
+    let client = original_client_ip(connection, request.headers());
     let key = |limit: &RateLimit| {
         let is_within = || client.is_some_and(|client| limit.networks.iter().all(|network| network.contains(&client)));
         let applies = limit.of.matches(head) && (limit.networks.is_empty() || is_within());

@@ -78,7 +78,7 @@ impl RequestRecord {
         let code = class(error.map_or(status, |error| error.status));
         connection.last_count.count(metrics, RequestLabels { direction: listener.direction(), service, cluster, code });
         if let ConnectionScope::Session(session, InboundTarget::Workload(_)) = &connection.scope
-            && let Some(own) = session.describe_own(&connection.plane)
+            && let Some(own) = session.describe_own_workload(&connection.plane)
         {
             set_peer(response.headers_mut(), own);
         }

@@ -28,7 +28,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, 
         Some(Err(error)) => Err(error),
         Some(Ok((Detected { protocol: DownstreamProtocol::Bytes, read, said }, Some(application)))) => {
             let client = Box::new(Prefixed::new(read, stream));
-            copy_bytes(&Arc::new(connection), &target, client, said, application).await
+            copy_opaque_bytes(&Arc::new(connection), &target, client, said, application).await
         }
         // Requests open their own connections. This one is closed: an application may serve one at a time.
         Some(Ok((Detected { protocol, read, .. }, application))) => {
@@ -42,14 +42,14 @@ pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, 
 }
 
 /// Copies opaque bytes until both sides have ended, starting with `said`, the bytes already read from the application.
-async fn copy_bytes(
+async fn copy_opaque_bytes(
     connection: &Arc<Connection>,
     target: &ApplicationPort,
     mut client: BoxedStream,
     said: Bytes,
     application: TcpStream,
 ) -> io::Result<()> {
-    connection.note_plaintext();
+    connection.report_plaintext_client();
     let port = target.application.port();
     if target.protocol == AppProtocol::Detect {
         client = guard_stream(client, connection, port);
@@ -57,7 +57,7 @@ async fn copy_bytes(
         client = only_tls(client);
     }
     let called = target.services.first().cloned().map_or(CalledDestination::Unknown, CalledDestination::Service);
-    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.caller_labels(), false);
+    let pair = connection.plane.observer().inbound_pair(CallProtocol::Tcp, called, connection.caller_labels(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
     let departures = target
         .services
@@ -97,14 +97,14 @@ async fn detect_protocol(
         }
     }
     let LocalEndpoints { permitted, .. } = bytes_may_pass.map_err(|denial| {
-        plane.metrics().refuse(FailureReason::Policy);
+        plane.metrics().count_refusal(FailureReason::Policy);
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     })?;
     let (callers, caller) = (&connection.listener.callers, connection.peer.remote_address());
     let application = callers.connect(caller, target.application, Keepalive::DEFAULT, CONNECT_WITHIN).await;
     let mut application = application.inspect_err(|_| reset_on_close(stream.socket()))?;
     if is_undeclared {
-        detector.read_both(stream, &mut application).await?;
+        detector.read_client_and_server(stream, &mut application).await?;
     }
     let is_opaque = !detector.is_http() || detector.is_tls();
     let mut detected = detector.into_detected();

@@ -16,11 +16,15 @@ use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass}
 use crate::http::{RequestBody, absolute_form};
 
 /// Validates and normalizes the head of a new request, and fills in `exchange`.
-pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mut RequestRecord) -> Result<(), Error> {
+pub(super) fn read_request_head(
+    connection: &Connection,
+    exchange: &mut Exchange,
+    record: &mut RequestRecord,
+) -> Result<(), Error> {
     let request = &mut exchange.request;
     exchange.permit = connection.listener.request_permit(&connection.peer)?;
     if let Some(permit) = &exchange.permit {
-        request.body_mut().hold(permit.clone());
+        request.body_mut().hold_until_end(permit.clone());
     }
     if is_for_others(&connection.scope, request) {
         absolute_form::mark(request)?;

@@ -172,7 +172,7 @@ fn leads_nowhere() -> Error {
     Error::new(StatusCode::INTERNAL_SERVER_ERROR, "the route leads to no service")
 }
 
-fn leads_astray(backend: &RouteBackend, why: &str) -> Error {
+fn bad_backend_error(backend: &RouteBackend, why: &str) -> Error {
     let reason = format!("the route leads to {}, which {why}", backend.name());
     Error::new(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
@@ -194,7 +194,7 @@ pub(super) async fn resolve_rule<'a>(
     let backend = pick_backend(plane, rule)?;
     let destination = match origin {
         // Most rules lead to the called service, which needs no second lookup.
-        Some(RequestDestination::Service(service)) if leads_to(backend, service) => {
+        Some(RequestDestination::Service(service)) if is_same_destination(backend, service) => {
             service.clone().restrict_if_local(called.extent)
         }
         Some(RequestDestination::External(call)) if backend.external.is_some() => {
@@ -232,12 +232,12 @@ pub(crate) fn resolve_external(
         (port, _) => port,
     };
     let call = ExternalCall::by_authority(hosts, Authority { host, port });
-    let call =
-        call.map_err(|_| leads_astray(backend, &format!("does not exist, or has no port {port} for this client")))?;
+    let call = call
+        .map_err(|_| bad_backend_error(backend, &format!("does not exist, or has no port {port} for this client")))?;
     Ok(ExternalCall { original: origin.and_then(|call| call.original), ..call })
 }
 
-fn leads_to(backend: &RouteBackend, called: &ServiceDestination) -> bool {
+fn is_same_destination(backend: &RouteBackend, called: &ServiceDestination) -> bool {
     backend.subset.is_none()
         && [CALLED_PORT, called.port.port].contains(&backend.port)
         && backend.service == called.service.name
@@ -250,7 +250,7 @@ pub(super) async fn of_connection(
     called: &ServiceDestination,
     server_name: Option<&str>,
 ) -> Result<ServiceDestination, Error> {
-    let rule = called.service.routes.find_connection(called.port.port, server_name).ok_or_else(no_match)?;
+    let rule = called.service.routes.find_connection_rule(called.port.port, server_name).ok_or_else(no_match)?;
     connection_backend(plane, rule, CalledPort { extent: called.extent, port: called.port.port }).await
 }
 
@@ -271,11 +271,14 @@ pub(super) async fn backend_for_bytes(
 ) -> Result<ServiceDestination, Error> {
     let destination = resolve_backend(plane, backend, called).await?;
     if destination.external.is_some() && destination.service.traffic.tls.is_some() {
-        return Err(leads_astray(backend, "gets TLS only from the sidecars of clients that call it by its own name"));
+        return Err(bad_backend_error(
+            backend,
+            "gets TLS only from the sidecars of clients that call it by its own name",
+        ));
     }
     if destination.port.protocol.is_http() {
         // Headers that identify the caller would pass unchecked.
-        return Err(leads_astray(backend, "takes requests there, and no other connections"));
+        return Err(bad_backend_error(backend, "takes requests there, and no other connections"));
     }
     Ok(destination)
 }
@@ -288,7 +291,7 @@ pub(super) async fn for_requests(
 ) -> Result<ServiceDestination, Error> {
     let destination = resolve_backend(plane, backend, called).await?;
     if destination.port.protocol == AppProtocol::Tcp {
-        return Err(leads_astray(backend, "does not speak HTTP there"));
+        return Err(bad_backend_error(backend, "does not speak HTTP there"));
     }
     Ok(destination)
 }
@@ -320,13 +323,13 @@ async fn resolve_backend(
     let destination = destination_from_lookup(plane, found, &|| backend.service.host(), port).map_err(|error| {
         match error.status {
             StatusCode::SERVICE_UNAVAILABLE => error,
-            _ => leads_astray(backend, "does not exist"),
+            _ => bad_backend_error(backend, "does not exist"),
         }
     })?;
     let Some(name) = &backend.subset else { return Ok(destination.restrict_if_local(called.extent)) };
     let service = &destination.service;
     let subset = service.subsets.get(name).cloned();
-    let subset = subset.ok_or_else(|| leads_astray(backend, &format!("has no subset {name}")))?;
+    let subset = subset.ok_or_else(|| bad_backend_error(backend, &format!("has no subset {name}")))?;
     let stays = service.is_local_backend(called.extent);
     let subset = ServiceDestination { service: subset, extent: Extent::Clusterset, ..destination };
     Ok(if stays { subset.for_extent(Extent::Cluster) } else { subset })

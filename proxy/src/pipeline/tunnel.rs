@@ -52,7 +52,7 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
         return Box::pin(serve_routed(connection, destination, by_name, stream));
     }
     match destination.port.protocol {
-        AppProtocol::Http | AppProtocol::Http2 => Box::pin(serve_declared(connection, destination, stream)),
+        AppProtocol::Http | AppProtocol::Http2 => Box::pin(serve_declared_http(connection, destination, stream)),
         AppProtocol::Detect => detect_and_serve(connection, destination, None, stream),
         AppProtocol::Tcp => Box::pin(async move {
             // Signal a failure with a reset: the client's connection is already accepted, so it cannot be refused.
@@ -61,7 +61,7 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
                 Err(error) => {
                     let called = CalledDestination::Service(destination.service.name.clone());
-                    let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, PairEnd::default());
+                    let pair = connection.plane.observer().outbound_pair(CallProtocol::Tcp, called, PairEnd::default());
                     connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
                     Err(io::Error::other(error))
                 }
@@ -74,7 +74,7 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
 
 /// Serves a connection for a port that declares HTTP: as requests, unless the client begins with a ClientHello. Charts
 /// call a port `http` whether or not its server is set up for TLS.
-async fn serve_declared(connection: Connection, destination: ServiceDestination, mut stream: BoxedStream) {
+async fn serve_declared_http(connection: Connection, destination: ServiceDestination, mut stream: BoxedStream) {
     let Some(Detected { protocol, read, .. }) = connection.detect_http_version(&mut stream).await else { return };
     let (is_tls, stream) = (is_tls(&read), Prefixed::new(read, stream));
     if !is_tls {
@@ -104,9 +104,14 @@ fn follows_routes(destination: &ServiceDestination) -> Option<bool> {
 }
 
 /// Serves a connection that follows TCPRoutes or TLSRoutes. Its bytes pass unread, even if the port declares no protocol.
-async fn serve_routed(connection: Connection, called: ServiceDestination, by_name: bool, mut stream: BoxedStream) {
+async fn serve_routed(
+    connection: Connection,
+    called: ServiceDestination,
+    routes_by_sni: bool,
+    mut stream: BoxedStream,
+) {
     let (plane, mut preface) = (connection.plane.clone(), Preface::new(&mut stream, HEAD_WITHIN));
-    let server_name = if by_name {
+    let server_name = if routes_by_sni {
         let Some(name) = connection.while_pending(preface.server_name()).await else { return };
         name.inspect_err(|error| tracing::debug!(%error, service = %called.service.name, "no server name")).ok()
     } else {
@@ -135,12 +140,12 @@ pub(crate) async fn to_backend(
 }
 
 /// Serves an ingress connection whose bytes are passed on unread.
-pub(crate) async fn pass_on(connection: Connection, routes: RouteTable, stream: BoxedStream) {
+pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: RouteTable, stream: BoxedStream) {
     let ConnectionScope::Routes(ingress) = &connection.scope else { return };
     let (plane, server_name) = (&connection.plane, ingress.server_name.as_deref());
     let copied = async {
-        let named = server_name.and_then(|name| routes.find_connection(name));
-        let (rule, gateways) = named.or_else(|| routes.find_stream()).ok_or_else(route::no_match)?;
+        let named = server_name.and_then(|name| routes.find_passthrough_rule(name));
+        let (rule, gateways) = named.or_else(|| routes.find_tcp_rule()).ok_or_else(route::no_match)?;
         authorize::ingress::authorize_connection(&connection, server_name, gateways)?;
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
         let destination = route::connection_backend(plane, rule, called).await?;
@@ -233,8 +238,8 @@ async fn open_unless_http(
 fn own_permit(connection: &Connection, exchange: &Exchange) -> Result<Option<Arc<ConnectionPermit>>, Error> {
     match &connection.permit {
         Some(permit) if exchange.request.version() >= Version::HTTP_2 => {
-            let another = permit.admit_another().map_err(|reason| {
-                connection.plane.metrics().refuse(reason);
+            let another = permit.admit_same_source().map_err(|reason| {
+                connection.plane.metrics().count_refusal(reason);
                 Error::busy("too many connections are open here; close those that are not needed")
             })?;
             Ok(Some(Arc::new(another)))
@@ -270,7 +275,7 @@ pub(super) async fn connect_to_service(
     };
     let client = Switched::of(exchange.request.extensions_mut());
     connection.life.spawn(async move {
-        let client = match client.stream().await {
+        let client = match client.into_stream().await {
             Ok(client) => client,
             Err(error) => return tracing::debug!(%error, "a CONNECT ended before it began"),
         };
@@ -332,7 +337,7 @@ pub(super) async fn connect_to_address(
         connection.life.spawn(async move {
             let flow = ends.begin();
             let copying = async {
-                let client = client.stream().await?;
+                let client = client.into_stream().await?;
                 let client = match undeclared {
                     Some(connection) if connection.is_http_only(address) => deny_client_bytes(client, address.port()),
                     Some(connection) => guard_stream(client, &connection, address.port()),
@@ -341,7 +346,7 @@ pub(super) async fn connect_to_address(
                 };
                 let (mut client, mut stream) = match tls {
                     None => (client, Box::new(stream) as BoxedStream),
-                    Some(tls) => Box::pin(within_tls(client, stream, &tls)).await?,
+                    Some(tls) => Box::pin(originate_tls(client, stream, &tls)).await?,
                 };
                 copy(&mut client, &mut stream, until, Some(flow.bytes())).await
             };
@@ -356,7 +361,7 @@ pub(super) async fn connect_to_address(
 }
 
 /// Begins TLS with `server`, unless that is the application's and the client does so itself.
-async fn within_tls(
+async fn originate_tls(
     mut client: BoxedStream,
     server: TcpStream,
     tls: &ApplicationPool,

@@ -17,12 +17,12 @@ const SHARE_MIN: u64 = 1 << 20;
 /// limit.
 pub(super) fn limit_per_plugin(plugins: usize) -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").ok()?;
-    Some(share(cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))
+    Some(memory_per_plugin(cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))
 }
 
 /// Returns each plug-in's share of `limit`, in bytes. Compiling takes by far the most memory, so the limit is divided
 /// only by the number of plug-ins that can start concurrently.
-fn share(limit: u64, plugins: usize) -> u64 {
+fn memory_per_plugin(limit: u64, plugins: usize) -> u64 {
     let starting = plugins.clamp(1, STARTING.limit) as u64;
     (limit.saturating_sub(RESERVE_MIN.max(limit / 4)) / starting).max(SHARE_MIN)
 }
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn plugin_memory_share_excludes_the_data_plane_reserve() {
-        let mebibytes = |limit: u64, plugins| share(limit << 20, plugins) >> 20;
+        let mebibytes = |limit: u64, plugins| memory_per_plugin(limit << 20, plugins) >> 20;
         assert_eq!([mebibytes(256, 1), mebibytes(256, 2), mebibytes(256, 4)], [192, 96, 96]);
         assert_eq!([mebibytes(64, 1), mebibytes(16, 1)], [32, 1]);
     }

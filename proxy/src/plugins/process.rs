@@ -36,7 +36,7 @@ pub(super) async fn keep(
     while !retired.is_cancelled() {
         let began = Instant::now();
         let ended = match &module {
-            None => match fetch(&*launcher.modules, &running).await {
+            None => match fetch_module(&*launcher.modules, &running).await {
                 Ok(fetched) => {
                     (module, pause) = (Some(fetched), PAUSE_FIRST);
                     continue;
@@ -70,7 +70,7 @@ pub(super) async fn keep(
     }
 }
 
-async fn fetch(modules: &dyn Modules, running: &PluginProcess) -> Result<Bytes, String> {
+async fn fetch_module(modules: &dyn Modules, running: &PluginProcess) -> Result<Bytes, String> {
     let module = &running.plugin.module;
     let missing = || match &*module.url {
         "" => "its WasmPlugin is invalid; see `isthmus problem list`".to_owned(),
@@ -115,7 +115,7 @@ async fn run(
             state.send_replace(ProcessState::Ready { link: link.clone(), lacks_landlock });
         }
         FromPlugin::Failed(why) => problem = Some(why),
-        FromPlugin::Line(Line { level, text }) => log(running, level, &text),
+        FromPlugin::Line(Line { level, text }) => log_plugin_line(running, level, &text),
         FromPlugin::Metric(metric) => launcher.plugins.metrics().take(&running.name, metric),
         FromPlugin::Call(call) => {
             if let Some(link) = weak.upgrade() {
@@ -177,7 +177,7 @@ fn start_message(PluginProcess { name, plugin, .. }: &PluginProcess, module: &By
 }
 
 /// Writes a plug-in's line into this process's log.
-fn log(running: &PluginProcess, level: u32, text: &str) {
+fn log_plugin_line(running: &PluginProcess, level: u32, text: &str) {
     let plugin = &running.name;
     match level {
         0 | 1 => tracing::debug!(%plugin, "{text}"),

@@ -68,7 +68,7 @@ impl NftProcess {
     }
 
     /// Replaces `table` in one transaction.
-    pub(super) fn replace(&mut self, table: &str, chains: &str) -> anyhow::Result<()> {
+    pub(super) fn replace_table(&mut self, table: &str, chains: &str) -> anyhow::Result<()> {
         // `delete_script` first adds the table without flags, which the kernel refuses once the table has the `owner`
         // flag.
         let deletion = if self.has_table { format!("delete table {table}\n") } else { delete_script(table) };

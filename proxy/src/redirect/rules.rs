@@ -25,7 +25,7 @@ const SOURCE_PRIORITY: i32 = 90;
 /// The rule by which a sidecar notices that the table is there ([`redirect_check::watch_rules`]).
 const PRESENCE_TEST: &str = "oifname \"lo\" ip ttl 1 udp length 8 drop";
 
-fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
+fn nat_chain(hook: &str, priority: i32, rules: &[String]) -> String {
     let rules: String = rules.iter().map(|rule| format!("    {rule}\n")).collect();
     format!("  chain {hook} {{\n    type nat hook {hook} priority {priority}; policy accept;\n{rules}  }}\n")
 }
@@ -33,7 +33,7 @@ fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
 /// Returns the chains that redirect every port of the local `networks` to the gateway's `port`.
 pub(super) fn gateway_chains(networks: &[IpNet], port: u16) -> String {
     let rules = rules_for_networks(networks, &format!("meta l4proto tcp dnat to :{port}"));
-    chain("output", GATEWAY_PRIORITY, &rules) + &chain("prerouting", GATEWAY_PRIORITY, &rules)
+    nat_chain("output", GATEWAY_PRIORITY, &rules) + &nat_chain("prerouting", GATEWAY_PRIORITY, &rules)
 }
 
 /// Returns the chains of a pod.
@@ -42,7 +42,7 @@ pub(super) fn pod_chains(args: &RedirectArgs) -> String {
     let test = |hop_limit| format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp redirect to :{back}");
     let mut out = Vec::from(["ip ttl", "ip6 hoplimit"].map(test));
     out.push(PRESENCE_TEST.to_owned());
-    out.extend(exempt(&args.uid));
+    out.extend(user_exemption_rules(&args.uid));
     out.push("oifname \"lo\" return".to_owned());
     let skipped = NODE_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
     out.extend(rules_for_networks(&skipped.collect::<Vec<IpNet>>(), "return"));
@@ -52,7 +52,7 @@ pub(super) fn pod_chains(args: &RedirectArgs) -> String {
     let own = [OUTBOUND_PORT, INBOUND_PORT, METRICS_PORT].map(|port| port..=port);
     let mut into = Vec::from_iter(rule_for_ports(&[&own[..], &args.skip_port].concat(), "return"));
     into.push(format!("meta l4proto tcp redirect to :{INBOUND_PORT}"));
-    chain("output", DSTNAT, &out) + &chain("prerouting", DSTNAT, &into)
+    nat_chain("output", DSTNAT, &out) + &nat_chain("prerouting", DSTNAT, &into)
 }
 
 /// Returns the nftables chains for a machine, as opposed to a pod. `sidecar` is set if the command was given the
@@ -63,7 +63,7 @@ pub(super) fn machine_chains(args: &RedirectArgs, sidecar: Option<&SidecarListen
     let ports: Vec<_> = args.port.iter().map(|port| *port..=*port).collect();
 
     let mut out = Vec::from_iter((!ports.is_empty()).then(|| PRESENCE_TEST.to_owned()));
-    out.extend(exempt(&args.uid));
+    out.extend(user_exemption_rules(&args.uid));
     out.extend(rules_for_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
     let mut into = Vec::from_iter(sidecar.and_then(|sidecar| outbound_sources_rule(&args.to, sidecar)));
     // Exempt service addresses from the inbound redirect: on a gateway's machine they are local addresses too.
@@ -81,14 +81,14 @@ pub(super) fn machine_chains(args: &RedirectArgs, sidecar: Option<&SidecarListen
     into.extend(
         rule_for_ports(&ports, &format!("redirect to :{inbound}")).map(|rule| format!("fib daddr type local {rule}")),
     );
-    chain("output", MACHINE_PRIORITY, &out) + &chain("prerouting", MACHINE_PRIORITY, &into)
+    nat_chain("output", MACHINE_PRIORITY, &out) + &nat_chain("prerouting", MACHINE_PRIORITY, &into)
 }
 
 /// Returns the rule that redirects calls from `outbound_sources` to `networks`. It covers only the listener's IP
 /// family, because NAT cannot change the family.
 fn outbound_sources_rule(networks: &[IpNet], sidecar: &SidecarListeners) -> Option<String> {
     let listener = sidecar.outbound_sources_address()?;
-    let family = family(listener.ip());
+    let family = nft_family(listener.ip());
     let (from, to) = (network_set(family, &sidecar.outbound_sources)?, network_set(family, networks)?);
     Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", redirect_statement(listener)))
 }
@@ -104,27 +104,27 @@ pub(super) fn source_nat_chain(users: &[String]) -> String {
     // Drop such packets outside loopback. With `route_localnet`, which Podman sets, they would reach a container that
     // cannot reply.
     rules.push(format!("oifname != \"lo\" {stand_ins} drop"));
-    chain("postrouting", SOURCE_PRIORITY, &rules)
+    nat_chain("postrouting", SOURCE_PRIORITY, &rules)
 }
 
-fn exempt(users: &[String]) -> impl Iterator<Item = String> {
+fn user_exemption_rules(users: &[String]) -> impl Iterator<Item = String> {
     users.iter().map(|user| format!("meta skuid {user} return"))
 }
 
 fn redirect_statement(listener: SocketAddr) -> String {
     match listener.ip() {
         any if any.is_unspecified() => format!("redirect to :{}", listener.port()),
-        own => format!("dnat {} to {listener}", family(own)),
+        own => format!("dnat {} to {listener}", nft_family(own)),
     }
 }
 
-fn family(address: IpAddr) -> &'static str {
+fn nft_family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
 /// Returns the set of the networks of one family, unless there are none.
 fn network_set(wanted: &str, networks: &[IpNet]) -> Option<String> {
-    let own: Vec<_> = networks.iter().filter(|one| family(one.addr()) == wanted).map(ToString::to_string).collect();
+    let own: Vec<_> = networks.iter().filter(|one| nft_family(one.addr()) == wanted).map(ToString::to_string).collect();
     (!own.is_empty()).then(|| format!("{{ {} }}", own.join(", ")))
 }
 

@@ -57,23 +57,25 @@ impl Scraper {
     }
 
     /// Scrapes the application. Requests OpenMetrics if `request_headers` accept it, and never a binary format.
-    pub(super) async fn scrape(&self, request_headers: &HeaderMap, turn: &ScrapePermit) -> ScrapeResult {
+    pub(super) async fn scrape(&self, request_headers: &HeaderMap, scrape_permit: &ScrapePermit) -> ScrapeResult {
         let mut accepted = request_headers.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
         let accept = match accepted.any(|accept| accept.contains(OPENMETRICS)) {
             true => format!("{OPENMETRICS};version=1.0.0,{PROMETHEUS_TEXT};version=0.0.4;q=0.5"),
             false => format!("{PROMETHEUS_TEXT};version=0.0.4"),
         };
-        let scraped =
-            timeout(SCRAPE_TIMEOUT, self.fetch(accept, turn)).await.map_err(|error| error.to_string()).flatten();
+        let scraped = timeout(SCRAPE_TIMEOUT, self.fetch(accept, scrape_permit))
+            .await
+            .map_err(|error| error.to_string())
+            .flatten();
         scraped.unwrap_or_else(|error| {
             tracing::debug!(error, address = %self.address, "cannot scrape the application's metrics");
             ScrapeResult { text: None, is_openmetrics: false }
         })
     }
 
-    async fn fetch(&self, accept: String, turn: &ScrapePermit) -> Result<ScrapeResult, String> {
+    async fn fetch(&self, accept: String, scrape_permit: &ScrapePermit) -> Result<ScrapeResult, String> {
         let permit = self.permits.clone().acquire_owned().await.map_err(|error| error.to_string())?;
-        turn.get_or_init(|| permit);
+        scrape_permit.get_or_init(|| permit);
         let (head, body) = get(self.address, &self.path, &[("accept", &accept)]).await?.into_parts();
         if !head.status.is_success() {
             return Err(head.status.to_string());

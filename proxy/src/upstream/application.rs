@@ -68,7 +68,7 @@ pub enum AppError {
 impl AppError {
     /// Returns the request's delivery state. Only an orderly close is sure to come from the application. A reset may
     /// come from a firewall, unless the application is this sidecar's own (`is_own_app`).
-    pub(crate) fn delivery(&self, is_own_app: bool) -> Delivery {
+    pub(crate) fn delivery_state(&self, is_own_app: bool) -> Delivery {
         let cause = match self {
             Self::Exchange(_, SessionSendError::Broken(cause)) => cause,
             Self::Response(..) => return Delivery::Ended,
@@ -107,7 +107,7 @@ pub(crate) struct PoolSettings {
 }
 
 impl PoolSettings {
-    pub(crate) fn of(policy: &TrafficPolicy) -> Self {
+    pub(crate) fn from_policy(policy: &TrafficPolicy) -> Self {
         Self { idle_timeout: policy.idle_timeout, keepalive: policy.tcp.keepalive }
     }
 }
@@ -159,7 +159,7 @@ impl ApplicationPool {
     /// # Errors
     /// If connecting fails, or the address has too many connections.
     pub(crate) async fn try_connect(&self, address: SocketAddr) -> Result<(), AppError> {
-        let _slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
+        let _slot = self.0.try_reserve_slot(address).ok_or(AppError::TooManyConnections(address))?;
         self.connect(address, Keepalive::DEFAULT, Content::Http1).await.map(drop)
     }
 
@@ -178,8 +178,8 @@ impl ApplicationPool {
     pub(crate) async fn start_tls(&self, stream: TcpStream, content: Content) -> io::Result<BoxedStream> {
         match self.1.as_deref() {
             None => Ok(Box::new(stream)),
-            Some(PoolTls::Tls(tls)) => Box::pin(tls.open(stream, content == Content::Http2)).await,
-            Some(PoolTls::Istio(istio)) => Box::pin(istio.open(stream, content)).await,
+            Some(PoolTls::Tls(tls)) => Box::pin(tls.start_tls(stream, content == Content::Http2)).await,
+            Some(PoolTls::Istio(istio)) => Box::pin(istio.start_tls(stream, content)).await,
         }
     }
 
@@ -216,8 +216,9 @@ impl ApplicationPool {
                 }
                 // A server without HTTP/2 may just close the connection. In that case, return its HTTP/1 response.
                 let translated = Box::pin(self.send_translated(address, keepalive, body, attempt)).await;
-                translated
-                    .or_else(|error| if error.delivery(true) == Delivery::Unknown { Err(error) } else { Ok(response) })
+                translated.or_else(|error| {
+                    if error.delivery_state(true) == Delivery::Unknown { Err(error) } else { Ok(response) }
+                })
             }
             Http1Outcome::Http2Only => Box::pin(self.send_translated(address, keepalive, body, attempt))
                 .await
@@ -292,7 +293,7 @@ impl ApplicationPool {
                 let logs_in = logs_connection_in(request.headers(), AUTHORIZATION);
                 is_web = grpc_web::is_grpc_web(request.headers());
                 let request = http1_form(request);
-                (protocol, logs_in, RetrySafety::of(request.method()), used.connection.send(request))
+                (protocol, logs_in, RetrySafety::from_method(request.method()), used.connection.send(request))
             };
             match sending.await {
                 Ok(response) => break (used, protocol, logs_in, response),
@@ -301,7 +302,8 @@ impl ApplicationPool {
                     // The application may have closed the connection while the request was in flight.
                     let was_stale = is_kept && matches!(error, Http1RequestError::Closed | Http1RequestError::Io(_));
                     let error = AppError::Exchange(address, SessionSendError::Broken(error.into()));
-                    let may_resend = safety.may_repeat(error.delivery(reuse.is_own_app)) && !reuse.has_route_retries;
+                    let may_resend =
+                        safety.may_repeat(error.delivery_state(reuse.is_own_app)) && !reuse.has_route_retries;
                     if !(was_stale && may_resend && body.is_intact()) {
                         return Err(error);
                     }
@@ -334,7 +336,7 @@ impl ApplicationPool {
     }
 
     async fn open_http1(&self, address: SocketAddr, keepalive: Keepalive) -> Result<Http1, AppError> {
-        let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
+        let slot = self.0.try_reserve_slot(address).ok_or(AppError::TooManyConnections(address))?;
         let connection = Http1ClientConnection::new(self.connect(address, keepalive, Content::Http1).await?);
         Ok(Http1 { connection, pool: self.pool_id(), _slot: slot })
     }
@@ -371,7 +373,7 @@ impl ApplicationPool {
         address: SocketAddr,
         keepalive: Keepalive,
     ) -> Result<(Sender, streams::StreamGuard), AppError> {
-        let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
+        let slot = self.0.try_reserve_slot(address).ok_or(AppError::TooManyConnections(address))?;
         let stream = self.connect(address, keepalive, Content::Http2).await?;
         let streams_max = self.0.streams_max(address);
         let opened = Sender::open(stream, ServerKind::Application, |builder| {

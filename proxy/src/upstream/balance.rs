@@ -37,7 +37,7 @@ use tokio::time::Instant;
 
 use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
-use crate::net::tcp::simulated;
+use crate::net::tcp::simulated_network;
 
 /// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
 /// of the federation's. At the limit, the state of idle services is dropped.
@@ -100,7 +100,7 @@ impl Balancer {
     }
 
     /// Records the time of the change in the balancers of each service that differs between two views.
-    pub(crate) fn note_changes(&self, before: &View, after: &View, now: Instant) {
+    pub(crate) fn record_view_changes(&self, before: &View, after: &View, now: Instant) {
         for change in before.services.diff(&after.services) {
             let DiffItem::Update { new: (name, service), .. } = change else { continue };
             if let Some(whole) = self.services.read().get(name) {
@@ -143,7 +143,9 @@ struct Rng(AtomicU64);
 
 impl Rng {
     fn seeded() -> Self {
-        Self(AtomicU64::new(simulated().map_or_else(|| RandomState::new().hash_one(0), |network| network.seed())))
+        Self(AtomicU64::new(
+            simulated_network().map_or_else(|| RandomState::new().hash_one(0), |network| network.seed()),
+        ))
     }
 
     fn next(&self) -> u64 {

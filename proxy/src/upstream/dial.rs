@@ -73,7 +73,9 @@ pub enum DialError {
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
     /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next hop.
-    #[error("no session with {0}: the connection was closed during the handshake; if that address is a proxy, check its next hop")]
+    #[error(
+        "no session with {0}: the connection was closed during the handshake; if that address is a proxy, check its next hop"
+    )]
     Closed(SocketAddr),
     /// The dial timed out. Holds the address, the elapsed seconds, and a text that says how far the dial got.
     #[error("no session with {0} within {1} s: {2}")]
@@ -99,7 +101,7 @@ impl DialError {
         matches!(self, Self::TimedOut(..) | Self::InstanceTimedOut(_))
     }
 
-    fn reason(&self) -> FailureReason {
+    fn failure_reason(&self) -> FailureReason {
         match self {
             Self::Connect(..) => FailureReason::Connect,
             Self::Tls(..) | Self::Closed(_) => FailureReason::Tls,
@@ -183,15 +185,15 @@ impl Dial {
         metrics: &Metrics,
         mut on_doubt: impl FnMut(Option<PeerStall>),
     ) -> Result<DialedSession, DialError> {
-        let mut opened = Box::pin(self.open(identity, &view, &mut on_doubt)).await;
+        let mut opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
         if let Err(DialError::Tls(_, error)) = &opened
             && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
             && self.is_introduced(stranger, view.clone()).await
         {
-            opened = Box::pin(self.open(identity, &view, &mut on_doubt)).await;
+            opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
         }
         if let Err(error) = &opened {
-            metrics.handshake_failed(error.reason());
+            metrics.count_failed_handshake(error.failure_reason());
             tracing::debug!(%error, sni = self.sni(), "dial failed");
         }
         opened
@@ -309,7 +311,7 @@ impl Dial {
         ways
     }
 
-    async fn open(
+    async fn open_session(
         &self,
         identity: &LiveIdentity,
         view: &watch::Receiver<Arc<View>>,
@@ -346,10 +348,10 @@ impl Dial {
         let peer = peer.filter(|peer| may_answer(&self.destination, &self.site, peer.id()));
         let peer = peer.ok_or(DialError::Identity(address))?;
         let flow = matches!(self.destination, Upstream::Remote { .. }).then(|| {
-            tls.get_mut().0.get_mut().tune();
+            tls.get_mut().0.get_mut().tune_for_wan();
             Arc::new(SessionFlow::reporting_to(self.last_long_stream.clone()))
         });
-        let switch = (flow.is_some() && !peer.id().is_gateway()).then(|| tls.get_mut().0.switch());
+        let switch = (flow.is_some() && !peer.id().is_gateway()).then(|| tls.get_mut().0.enable_migration());
         let (stream, first_message) = FirstMessageStream::new(tls);
         let stream: BoxedStream = Box::new(cut_when_revoked(stream, peer.clone()));
         let (stream, moves) = match switch {

@@ -91,7 +91,7 @@ pub(super) struct IstioClient {
 }
 
 impl IstioClient {
-    pub(super) async fn open(&self, stream: TcpStream, content: DownstreamProtocol) -> io::Result<BoxedStream> {
+    pub(super) async fn start_tls(&self, stream: TcpStream, content: DownstreamProtocol) -> io::Result<BoxedStream> {
         // The sidecar selects its filters by these offers. Without `istio-peer-exchange`, it adds no bytes of its own.
         let alpn: &[&[u8]] = match content {
             DownstreamProtocol::Http1 => &[b"istio-http/1.1", b"istio", b"http/1.1"],

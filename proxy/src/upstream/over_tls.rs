@@ -108,7 +108,7 @@ pub(super) struct TlsClient {
 }
 
 impl TlsClient {
-    pub(super) async fn open(&self, stream: TcpStream, is_http2: bool) -> io::Result<BoxedStream> {
+    pub(super) async fn start_tls(&self, stream: TcpStream, is_http2: bool) -> io::Result<BoxedStream> {
         let connector = if is_http2 { &self.connectors.http2 } else { &self.connectors.http1 };
         let stream = timeout(HANDSHAKE_WITHIN, connector.connect(self.name.clone(), stream)).await??;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(b"h2") {

@@ -82,7 +82,7 @@ impl Passthrough {
         mut client: impl ByteStream,
     ) {
         let FlowTuple { source: peer, original } = flow;
-        let pair = observer.outgoing(CallProtocol::Tcp, server.called.clone(), PairEnd::default());
+        let pair = observer.outbound_pair(CallProtocol::Tcp, server.called.clone(), PairEnd::default());
         let (telemetry, source) = (observer.telemetry().clone(), Some(peer.ip()));
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
         if let Err(error) = self.copy(flow, &server, &mut client, ends).await {

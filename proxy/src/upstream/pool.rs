@@ -137,7 +137,7 @@ impl ConnectionPool {
     }
 
     /// Counts a new connection; `None` when there are too many.
-    pub(super) fn open(self: &Arc<Self>, address: SocketAddr) -> Option<PoolSlot> {
+    pub(super) fn try_reserve_slot(self: &Arc<Self>, address: SocketAddr) -> Option<PoolSlot> {
         let mut hosts = self.0.lock();
         let host = hosts.entry(address).or_default();
         if host.open >= CONNECTIONS_PER_ADDRESS {
@@ -177,11 +177,11 @@ impl ConnectionPool {
 }
 
 /// Closes idle connections to `address` as they expire; ends when there are none.
-async fn sweep_idle(kept: Weak<ConnectionPool>, address: SocketAddr, first: Instant) {
+async fn sweep_idle(weak_pool: Weak<ConnectionPool>, address: SocketAddr, first: Instant) {
     let mut next = Some(first);
     while let Some(at) = next {
         sleep_until(at).await;
-        next = kept.upgrade().and_then(|kept| kept.close_expired(address));
+        next = weak_pool.upgrade().and_then(|kept| kept.close_expired(address));
     }
 }
 
@@ -253,7 +253,7 @@ mod tests {
 
     fn connection(kept: &Arc<ConnectionPool>) -> (Http1, DuplexStream) {
         let (near, far) = duplex(1 << 10);
-        let slot = kept.open(address()).expect("room");
+        let slot = kept.try_reserve_slot(address()).expect("room");
         (Http1 { connection: Http1ClientConnection::new(Box::new(near)), pool: 0, _slot: slot }, far)
     }
 

@@ -48,7 +48,7 @@ pub const SESSIONS_MAX: usize = 32;
 pub const DESTINATIONS_MAX: usize = 4_096;
 /// The maximum number of a service's remote sidecars with sessions, unless requests have to go to particular ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
-/// The maximum number of refusals remembered by `note_refusal`. Each lasts until the next dial, which mostly follows at
+/// The maximum number of refusals remembered by `record_refusal`. Each lasts until the next dial, which mostly follows at
 /// once.
 const REFUSALS_MAX: usize = 256;
 /// How long a request waits for the overdue dial of a dedicated session before it shares a session with a long stream.
@@ -180,7 +180,7 @@ impl SessionPool {
                         return Ok(lease);
                     }
                     let silent = wait.stalled_session.as_ref().map(|session| &session.liveness);
-                    step.report(silent.and_then(|pulse| pulse.stall()).or(doubt).filter(|_| !is_unneeded));
+                    step.report_stall(silent.and_then(|pulse| pulse.stall()).or(doubt).filter(|_| !is_unneeded));
                     tokio::select! {
                         changed = wait.dialing.changed() => {
                             changed.map_err(|_| DialError::Abandoned)?;
@@ -252,9 +252,9 @@ impl SessionPool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let (dial, mut step) = (self.0.dial(callee, &mut self.0.slots.lock()), suspicion.begin_step(false));
+                let (dial, mut step) = (self.0.new_dial(callee, &mut self.0.slots.lock()), suspicion.begin_step(false));
                 let (identity, view) = (&self.0.identity, self.0.view.clone());
-                let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report(doubt)).await?;
+                let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report_stall(doubt)).await?;
                 Session::start(opened, &self.0, key.clone())
             }
         };
@@ -274,7 +274,7 @@ impl SessionPool {
             SessionSendError::NotSent(_) => true,
             SessionSendError::Refused => {
                 lease.retire();
-                self.0.note_refusal(&(destination.clone(), service.clone()))
+                self.0.record_refusal(&(destination.clone(), service.clone()))
             }
             SessionSendError::Broken(_) => false,
         }
@@ -298,7 +298,7 @@ impl SessionPool {
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
-    pub(crate) fn readiness(
+    pub(crate) fn session_readiness(
         &self,
         destination: &Upstream,
         key: &UpstreamKey,
@@ -342,7 +342,7 @@ impl SessionPool {
         let mut slots = self.0.slots.lock();
         let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
         slot.sessions.retain(|session| self.is_usable(session, callee));
-        let SessionChoice { session, needs_dial, is_dedicated } = slot.choose(may_spread);
+        let SessionChoice { session, needs_dial, is_dedicated } = slot.choose_session(may_spread);
         let (has_others, is_first) = (session.is_some(), slot.dials.is_empty());
         let stalled_session = if has_others { None } else { slot.sessions.last().cloned() };
         let dialing = if is_dedicated || (needs_dial && is_first) {
@@ -371,7 +371,7 @@ impl SessionPool {
         callee: SessionTarget<'_>,
         slots: &mut SessionSlots,
     ) -> Result<watch::Receiver<DialState>, DialError> {
-        let (key, dial) = (callee.slot_key(), self.0.dial(callee, slots));
+        let (key, dial) = (callee.slot_key(), self.0.new_dial(callee, slots));
         let (state, dialing) = watch::channel(DialState::Running(None));
         slots.get_or_insert(&key).ok_or(DialError::PoolFull)?.dials.push(dialing.clone());
         let (shared, own) = (self.0.clone(), dialing.clone());
@@ -411,7 +411,7 @@ impl PoolState {
     /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
     /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
     /// a variant, but these sidecars never had one.
-    fn note_refusal(&self, key: &SessionPoolKey) -> bool {
+    fn record_refusal(&self, key: &SessionPoolKey) -> bool {
         let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
         let mut refusals = self.refusals.lock();
         if is_named && !refusals.contains(key) {
@@ -421,13 +421,13 @@ impl PoolState {
         is_named
     }
 
-    fn dial(&self, callee: SessionTarget<'_>, slots: &mut SessionSlots) -> Dial {
+    fn new_dial(&self, callee: SessionTarget<'_>, slots: &mut SessionSlots) -> Dial {
         let SessionTarget { destination, key, service, site } = callee;
         let mut refusals = self.refusals.lock();
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
-        let (path, last_long_stream) = (slots.path(key), slots.last_long_stream(service));
-        let relayed_handshake = slots.relayed_handshake(destination, key);
+        let (path, last_long_stream) = (slots.get_or_create_path(key), slots.last_long_stream(service));
+        let relayed_handshake = slots.slowest_relayed_handshake(destination, key);
         path.record_use();
         if key.cluster().is_some() {
             self.metrics.pairs.dialed_remote.notify_one();

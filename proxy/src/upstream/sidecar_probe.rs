@@ -33,7 +33,7 @@ impl Neighbours {
         Self { pod_cidrs, sidecars: Mutex::default() }
     }
 
-    fn remember(&self, address: IpAddr) {
+    fn remember_sidecar(&self, address: IpAddr) {
         let [present, before] = &mut *self.sidecars.lock();
         if present.insert(address) && present.len() == GENERATION_LEN_MAX {
             *before = std::mem::take(present);
@@ -41,14 +41,14 @@ impl Neighbours {
     }
 
     /// Remembers the sidecars of the services that changed between two views.
-    pub(crate) fn note_changes(&self, before: &View, after: &View) {
+    pub(crate) fn record_view_changes(&self, before: &View, after: &View) {
         for change in before.services.diff(&after.services) {
             let (DiffItem::Add(_, service) | DiffItem::Update { new: (_, service), .. }) = change else { continue };
             service
                 .endpoints
                 .iter()
                 .filter(|one| one.sidecar_port.is_some())
-                .for_each(|one| self.remember(one.address));
+                .for_each(|one| self.remember_sidecar(one.address));
         }
     }
 
@@ -70,7 +70,7 @@ impl Neighbours {
         }
         match connect(inbound, if is_expected { CONNECT_WITHIN } else { UNKNOWN_HOST_TIMEOUT }).await {
             Ok(_) => {
-                self.remember(address);
+                self.remember_sidecar(address);
                 true
             }
             Err(error) => is_expected && error.kind() != ErrorKind::ConnectionRefused,

@@ -113,7 +113,7 @@ impl PathLiveness {
         self.state.lock().round_trip.record(took);
     }
 
-    pub(super) fn handshake(&self) -> Option<Duration> {
+    pub(super) fn handshake_duration(&self) -> Option<Duration> {
         self.state.lock().handshake
     }
 
@@ -167,7 +167,7 @@ pub(crate) struct AttemptStall {
 #[derive(Default)]
 pub(crate) struct Suspicion(Mutex<Option<AttemptStall>>);
 
-/// The result of [`Suspicion::watch`].
+/// The result of [`Suspicion::watch_attempt`].
 pub(crate) enum WatchOutcome<T> {
     Ended(T),
     Changed(Option<AttemptStall>),
@@ -181,7 +181,7 @@ impl Suspicion {
 
     /// Runs `attempt` until it ends or its reported stall differs from `known`. An attempt only reports while it is
     /// polled, so no waker is needed.
-    pub(crate) fn watch<F: Future>(
+    pub(crate) fn watch_attempt<F: Future>(
         &self,
         mut attempt: Pin<&mut F>,
         known: Option<AttemptStall>,
@@ -204,7 +204,7 @@ pub(super) struct AttemptWait<'a> {
 }
 
 impl AttemptWait<'_> {
-    pub(super) fn report(&mut self, stall: Option<PeerStall>) {
+    pub(super) fn report_stall(&mut self, stall: Option<PeerStall>) {
         if std::mem::replace(&mut self.stall, stall) != stall {
             *self.suspicion.0.lock() = stall.map(|doubt| AttemptStall { stall: doubt, is_sent: self.is_sent });
         }
@@ -213,7 +213,7 @@ impl AttemptWait<'_> {
 
 impl Drop for AttemptWait<'_> {
     fn drop(&mut self) {
-        self.report(None);
+        self.report_stall(None);
     }
 }
 

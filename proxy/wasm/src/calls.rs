@@ -81,28 +81,28 @@ impl HostCall<'_> {
     }
 
     /// Returns the plug-in's memory together with the host's state.
-    fn memory(&mut self) -> Result<(&mut [u8], &mut HostState), HostCallError> {
+    fn memory_and_host(&mut self) -> Result<(&mut [u8], &mut HostState), HostCallError> {
         let memory = self.0.data().memory.ok_or(AbiStatus::InternalFailure)?;
         Ok(memory.data_and_store_mut(&mut self.0))
     }
 
     /// Runs `work` on a range of the plug-in's memory, and charges fuel for its length.
-    fn with<T>(
+    fn with_guest_bytes<T>(
         &mut self,
         piece: GuestSlice,
         work: impl FnOnce(&[u8], &mut HostState) -> T,
     ) -> Result<T, HostCallError> {
         self.charge_for(piece.1.cast_unsigned() as usize)?;
-        let (memory, host) = self.memory()?;
-        Ok(work(slice(memory, piece)?, host))
+        let (memory, host) = self.memory_and_host()?;
+        Ok(work(guest_bytes(memory, piece)?, host))
     }
 
     fn read(&mut self, piece: GuestSlice) -> Result<Vec<u8>, HostCallError> {
-        self.with(piece, |bytes, _| bytes.to_vec())
+        self.with_guest_bytes(piece, |bytes, _| bytes.to_vec())
     }
 
     fn write(&mut self, at: i32, bytes: &[u8]) -> Done {
-        let (memory, _) = self.memory()?;
+        let (memory, _) = self.memory_and_host()?;
         let start = at.cast_unsigned() as usize;
         let place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..bytes.len()));
         place.ok_or(AbiStatus::BadArgument)?.copy_from_slice(bytes);
@@ -115,7 +115,7 @@ impl HostCall<'_> {
 
     /// Copies bytes into memory allocated by the plug-in, and writes their address and length to the two addresses in
     /// `at`.
-    fn give(&mut self, bytes: &[u8], at: GuestSlice) -> Done {
+    fn copy_to_guest(&mut self, bytes: &[u8], at: GuestSlice) -> Done {
         let length = i32::try_from(bytes.len()).map_err(|_| AbiStatus::InternalFailure)?;
         self.charge_for(bytes.len())?;
         let mut address = 0;
@@ -140,14 +140,14 @@ impl HostCall<'_> {
     }
 }
 
-fn slice(memory: &[u8], (start, length): GuestSlice) -> Result<&[u8], HostCallError> {
+fn guest_bytes(memory: &[u8], (start, length): GuestSlice) -> Result<&[u8], HostCallError> {
     let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
     let piece = memory.get(start..).and_then(|rest| rest.get(..length));
     piece.ok_or(HostCallError::Status(AbiStatus::BadArgument))
 }
 
 /// Returns a linker with all host functions.
-pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<HostState>> {
+pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<HostState>> {
     let mut linker = Linker::new(engine);
     http::link(&mut linker)?;
     upstream::link(&mut linker)?;

@@ -129,7 +129,7 @@ impl HostState {
         if !message.is_written {
             return Ok(message.length());
         }
-        match self.content(is_response) {
+        match self.buffered_body(is_response) {
             Ok(content) => Ok(content.len()),
             Err(HostCallError::Status(_)) => Ok(0),
             Err(HostCallError::Fatal(error)) => Err(error),
@@ -142,7 +142,7 @@ impl HostState {
     }
 
     /// Returns the body bytes that have arrived but not been forwarded, fetching any missing ones from the data plane.
-    pub(crate) fn content(&mut self, is_response: bool) -> Result<&mut Vec<u8>, HostCallError> {
+    pub(crate) fn buffered_body(&mut self, is_response: bool) -> Result<&mut Vec<u8>, HostCallError> {
         let (number, link) = (Self::number(self.context), &mut self.link);
         let stream = self.streams.get_mut(&self.context).ok_or(AbiStatus::NotFound)?;
         let message = stream.message(is_response);

@@ -9,7 +9,7 @@ use wasmtime::{
     Config, Engine, Instance, InstancePre, Module, OptLevel, Store, Trap, TypedFunc, WasmParams, WasmResults, bail,
 };
 
-use crate::calls::linker;
+use crate::calls::build_linker;
 use crate::calls::other::LINES_MAX;
 use crate::host::{Answered, HostState, PendingCall, ROOT};
 use crate::stream::{Due, GuestStream, Message, MessageStage};
@@ -55,7 +55,7 @@ pub(crate) struct PluginVm {
     running: Option<VmInstance>,
 }
 
-fn export<P: WasmParams, R: WasmResults>(
+fn exported_function<P: WasmParams, R: WasmResults>(
     instance: &Instance,
     store: &mut Store<HostState>,
     name: &str,
@@ -76,41 +76,41 @@ impl VmInstance {
         (store.data_mut().context, store.data_mut().lines_left) = (ROOT, LINES_MAX);
         let instance = module.instantiate(&mut *store)?;
         let memory = instance.get_memory(&mut *store, "memory");
-        let allocate = export(&instance, store, "proxy_on_memory_allocate");
-        let allocate = allocate.or_else(|| export(&instance, store, "malloc"));
+        let allocate = exported_function(&instance, store, "proxy_on_memory_allocate");
+        let allocate = allocate.or_else(|| exported_function(&instance, store, "malloc"));
         let host = store.data_mut();
         (host.memory, host.allocate) = (memory, allocate);
         // A WASI reactor exports `_initialize`, a WASI command `_start`.
-        if let Some(initialize) = export::<(), ()>(&instance, store, "_initialize") {
+        if let Some(initialize) = exported_function::<(), ()>(&instance, store, "_initialize") {
             initialize.call(&mut *store, ())?;
-            if let Some(main) = export::<(i32, i32), i32>(&instance, store, "main") {
+            if let Some(main) = exported_function::<(i32, i32), i32>(&instance, store, "main") {
                 main.call(&mut *store, (0, 0))?;
             }
-        } else if let Some(start) = export::<(), ()>(&instance, store, "_start") {
+        } else if let Some(start) = exported_function::<(), ()>(&instance, store, "_start") {
             start.call(&mut *store, ())?;
         }
         let of_both = |name: &str| ["request", "response"].map(|of| format!("proxy_on_{of}_{name}"));
         let (headers, body, trailers) = (of_both("headers"), of_both("body"), of_both("trailers"));
         let callbacks = Callbacks {
-            create: export(&instance, store, "proxy_on_context_create"),
-            headers: headers.map(|name| export(&instance, store, &name)),
-            body: body.map(|name| export(&instance, store, &name)),
-            trailers: trailers.map(|name| export(&instance, store, &name)),
-            answered: export(&instance, store, "proxy_on_http_call_response"),
-            grpc_received: export(&instance, store, "proxy_on_grpc_receive"),
-            grpc_closed: export(&instance, store, "proxy_on_grpc_close"),
-            queue_ready: export(&instance, store, "proxy_on_queue_ready"),
-            tick: export(&instance, store, "proxy_on_tick"),
-            done: export(&instance, store, "proxy_on_done"),
-            log: export(&instance, store, "proxy_on_log"),
-            delete: export(&instance, store, "proxy_on_delete"),
+            create: exported_function(&instance, store, "proxy_on_context_create"),
+            headers: headers.map(|name| exported_function(&instance, store, &name)),
+            body: body.map(|name| exported_function(&instance, store, &name)),
+            trailers: trailers.map(|name| exported_function(&instance, store, &name)),
+            answered: exported_function(&instance, store, "proxy_on_http_call_response"),
+            grpc_received: exported_function(&instance, store, "proxy_on_grpc_receive"),
+            grpc_closed: exported_function(&instance, store, "proxy_on_grpc_close"),
+            queue_ready: exported_function(&instance, store, "proxy_on_queue_ready"),
+            tick: exported_function(&instance, store, "proxy_on_tick"),
+            done: exported_function(&instance, store, "proxy_on_done"),
+            log: exported_function(&instance, store, "proxy_on_log"),
+            delete: exported_function(&instance, store, "proxy_on_delete"),
         };
         if let Some(create) = &callbacks.create {
             create.call(&mut *store, (ROOT, 0))?;
         }
         let configuration = i32::try_from(store.data().start.configuration.len())?;
         for (name, length) in [("proxy_on_vm_start", 0), ("proxy_on_configure", configuration)] {
-            let accepts = export::<(i32, i32), i32>(&instance, store, name);
+            let accepts = exported_function::<(i32, i32), i32>(&instance, store, name);
             if let Some(accepts) = accepts
                 && accepts.call(&mut *store, (ROOT, length))? == 0
             {
@@ -298,7 +298,7 @@ impl PluginVm {
         if !VERSIONS.iter().any(|version| module.get_export(version).is_some()) {
             bail!("the module is not a plug-in for proxy-wasm 0.2, because it exports none of {}", VERSIONS.join(", "));
         }
-        let mut linker = linker(&engine)?;
+        let mut linker = build_linker(&engine)?;
         // Language runtimes import many functions that are never called.
         linker.define_unknown_imports_as_traps(&module)?;
         let module = linker.instantiate_pre(&module)?;
@@ -306,28 +306,28 @@ impl PluginVm {
         Ok(Self { engine, module, running })
     }
 
-    fn running(&mut self) -> &mut VmInstance {
+    fn running_instance(&mut self) -> &mut VmInstance {
         self.running.as_mut().expect("one that fails is replaced at once")
     }
 
     pub(crate) fn host(&mut self) -> &mut HostState {
-        self.running().store.data_mut()
+        self.running_instance().store.data_mut()
     }
 
     /// Handles a message from the data plane.
     pub(crate) fn take(&mut self, message: ToPlugin) -> wasmtime::Result<()> {
         let context = ROOT + message.stream.cast_signed();
         match message.message {
-            Some(In::Part(part)) => self.work(context, |running| running.take(context, part)),
-            Some(In::Answer(answer)) => self.work(context, |running| running.answer(&answer)),
-            Some(In::Gone(_)) => self.work(context, |running| running.finish(context)),
+            Some(In::Part(part)) => self.run_in_context(context, |running| running.take(context, part)),
+            Some(In::Answer(answer)) => self.run_in_context(context, |running| running.answer(&answer)),
+            Some(In::Gone(_)) => self.run_in_context(context, |running| running.finish(context)),
             // The message is late, or from a later version.
             Some(In::Start(_) | In::Given(_)) | None => Ok(()),
         }
     }
 
     pub(crate) fn tick(&mut self) -> wasmtime::Result<()> {
-        self.work(ROOT, |running| {
+        self.run_in_context(ROOT, |running| {
             let VmInstance { store, callbacks } = running;
             VmInstance::call(store, ROOT, &callbacks.tick, ROOT).map(|_| ())
         })
@@ -338,7 +338,7 @@ impl PluginVm {
         for _ in 0..self.host().queued.len() {
             // A failure of the instance clears the list.
             let Some(queue) = self.host().queued.pop_front() else { break };
-            self.work(ROOT, |running| {
+            self.run_in_context(ROOT, |running| {
                 let VmInstance { store, callbacks } = running;
                 VmInstance::call(store, ROOT, &callbacks.queue_ready, (ROOT, queue)).map(|_| ())
             })?;
@@ -347,12 +347,12 @@ impl PluginVm {
     }
 
     /// Runs `work` for a context. If the plug-in fails, a new instance continues without that request.
-    fn work(
+    fn run_in_context(
         &mut self,
         context: i32,
         work: impl FnOnce(&mut VmInstance) -> wasmtime::Result<()>,
     ) -> wasmtime::Result<()> {
-        let running = self.running();
+        let running = self.running_instance();
         let done = work(running).map_err(|error| (context, error)).and_then(|()| running.pass_resumed());
         let Err(mut failed) = done else { return Ok(()) };
         for _ in 0..RESTARTS_MAX {

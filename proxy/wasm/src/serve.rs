@@ -32,7 +32,7 @@ pub(crate) fn serve() -> io::Result<()> {
     link.flush()
 }
 
-fn first(link: &mut DataPlaneLink, _: &Sandbox) -> wasmtime::Result<Start> {
+fn wait_for_start(link: &mut DataPlaneLink, _: &Sandbox) -> wasmtime::Result<Start> {
     loop {
         match link.next()?.map(|message| message.message) {
             Some(Some(In::Start(start))) => return Ok(start),
@@ -45,7 +45,7 @@ fn first(link: &mut DataPlaneLink, _: &Sandbox) -> wasmtime::Result<Start> {
 fn run(mut link: DataPlaneLink, socket: UnixStream) -> wasmtime::Result<()> {
     let sandbox =
         Sandbox::enter(socket).map_err(|error| wasmtime::format_err!("cannot restrict its process: {error}"))?;
-    let mut start = first(&mut link, &sandbox)?;
+    let mut start = wait_for_start(&mut link, &sandbox)?;
     if start.memory_max > 0 {
         sandbox.limit_memory(start.memory_max)?;
     }

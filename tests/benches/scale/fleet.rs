@@ -28,7 +28,7 @@ pub(crate) async fn measure(report: &mut Report, largest: usize) -> io::Result<(
 async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
     let label = |what: &str| format!("{count} gateways: {what}");
     let (place, listener) = Place::new("cluster-0").await;
-    let member = member::found(&place.name, &place.data()).map_err(io::Error::other)?;
+    let member = member::found_federation(&place.name, &place.data()).map_err(io::Error::other)?;
     let first = Gateway::run_at(Timing::default(), member, listener).await;
     first.sees("the founding", |registry| registry.federation().is_some()).await;
     for number in 0..EXPORTS {
@@ -74,7 +74,7 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
     let begun = Instant::now();
     let mut gateways = Vec::new();
     for (place, address) in places.iter().zip(addresses) {
-        let member = member::resume(&place.name, &place.data()).map_err(io::Error::other)?;
+        let member = member::load_enrollment(&place.name, &place.data()).map_err(io::Error::other)?;
         let member = member.ok_or_else(|| io::Error::other("a member is one still"))?;
         gateways.push(Gateway::run_at(Timing::default(), member, TcpListener::bind(address).await?).await);
     }

@@ -160,7 +160,7 @@ impl Gateway {
     fn publish(&mut self) -> Duration {
         let next = self.sources.clone();
         let ((), took) = timed(|| {
-            let view = self.builder.next(next).expect("it says something new");
+            let view = self.builder.build_if_changed(next).expect("it says something new");
             self.view.send_replace(view);
         });
         took

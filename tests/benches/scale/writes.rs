@@ -141,7 +141,7 @@ fn add_figures(report: &mut Report, system: &str, clients: usize, seen: &mut See
 /// Starts three gateways that are all voters, with the default timing.
 async fn three() -> io::Result<(Vec<Place>, Vec<Gateway>)> {
     let (place, listener) = Place::new("us-east").await;
-    let member = member::found(&place.name, &place.data()).map_err(io::Error::other)?;
+    let member = member::found_federation(&place.name, &place.data()).map_err(io::Error::other)?;
     let first = Gateway::run_at(Timing::default(), member, listener).await;
     first.sees("the founding", |registry| registry.federation().is_some()).await;
     let (mut places, mut gateways) = (vec![place], vec![first]);

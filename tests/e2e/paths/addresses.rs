@@ -129,7 +129,8 @@ async fn set_address_reconnects_clusters_after_both_change_ip_address() {
         &["Tried: 10.78.0.1:15443 (Connection refused", "isthmus cluster set-address us-east ADDRESS"],
     )
     .await;
-    west.assert_cli_fails(["cluster", "set-address", "us-east", "127.0.0.1"], "cannot be dialed by other clusters").await;
+    west.assert_cli_fails(["cluster", "set-address", "us-east", "127.0.0.1"], "cannot be dialed by other clusters")
+        .await;
     west.assert_cli_fails(["cluster", "set-address", "nowhere", "10.78.0.2"], "shows the members").await;
     assert_eq!(west.ask(["cluster", "set-address", "us-east", "10.78.0.2"]).await["gateway"], "gw-1");
     find_each_other(&clusters).await;

@@ -13,7 +13,7 @@ use crate::layout::{DemoService, authority};
 ///
 /// # Errors
 /// When the answer is not a success.
-pub(super) async fn through(proxy: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
+pub(super) async fn get_via_proxy(proxy: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
     let authority = authority(service);
     http::get(proxy, &authority, &format!("http://{authority}/")).await?.json()
 }
@@ -22,7 +22,7 @@ pub(super) async fn through(proxy: SocketAddr, service: &DemoService) -> anyhow:
 ///
 /// # Errors
 /// When the answer is not a success.
-pub(super) async fn directly(address: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
+pub(super) async fn get_directly(address: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
     http::get(address, &authority(service), "/").await?.json()
 }
 

@@ -63,7 +63,7 @@ fn depth(headers: &HeaderMap) -> u32 {
 }
 
 /// Makes a call on behalf of a request with these headers. A failure is returned as `{"error": …}`.
-pub(super) async fn make(call: &CallTarget, proxy: Option<&str>, headers: &HeaderMap) -> Value {
+pub(super) async fn call_upstream(call: &CallTarget, proxy: Option<&str>, headers: &HeaderMap) -> Value {
     let depth = depth(headers);
     if depth >= DEPTH_MAX {
         return json!({ "error": format!("{DEPTH_MAX} calls deep: the services call each other in a circle") });

@@ -82,7 +82,7 @@ async fn answer(args: &Args, request: &Request<Incoming>) -> Response<Full<Bytes
 
 /// Returns the call tree: this service, its caller, and the responses of its callees.
 async fn story(args: &Args, request: &Request<Incoming>) -> Value {
-    let answers = args.calls.iter().map(|call| call::make(call, args.proxy.as_deref(), request.headers()));
+    let answers = args.calls.iter().map(|call| call::call_upstream(call, args.proxy.as_deref(), request.headers()));
     let names = args.calls.iter().map(|call| call.name.clone());
     let calls: Map<String, Value> = names.zip(join_all(answers).await).collect();
     json!({

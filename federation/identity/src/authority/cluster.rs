@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use rcgen::DnType;
 use rustls::pki_types::CertificateDer;
 
-use super::{dated, issuer, sign_leaf};
+use super::{issuer, params_with_validity, sign_leaf};
 use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::key::PrivateKey;
@@ -94,7 +94,7 @@ impl ClusterAuthority {
         if !matches!(id.principal, Principal::Workload(_)) {
             return Err(IdentityError::NotToSign { id: id.clone() });
         }
-        let mut params = dated(now, lifetime, Some(self.window))?;
+        let mut params = params_with_validity(now, lifetime, Some(self.window))?;
         if let Some(token) = voucher {
             params.distinguished_name.push(DnType::CommonName, certificate::voucher_name(token));
         }

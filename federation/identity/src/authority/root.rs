@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
 
-use super::{CLOCK_CORRECTION_MAX, ROOT_LIFETIME, RootCertificate, dated, issuer, named};
+use super::{CLOCK_CORRECTION_MAX, ROOT_LIFETIME, RootCertificate, issuer, named, params_with_validity};
 use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::file;
@@ -42,7 +42,7 @@ impl RootAuthority {
     /// [`IdentityError::Crypto`] when the cryptographic library fails.
     pub fn create(federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
         let key = PrivateKey::generate()?;
-        let mut params = dated(now, ROOT_LIFETIME, None)?;
+        let mut params = params_with_validity(now, ROOT_LIFETIME, None)?;
         params.not_before -= CLOCK_CORRECTION_MAX;
         params.distinguished_name = named(federation.as_str(), common_name_of(federation));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
@@ -224,7 +224,12 @@ impl RootAuthority {
             return Err(IdentityError::NotToSign { id: id.clone() });
         }
         self.check_domain(&id.trust_domain)?;
-        super::sign_leaf(csr, id, dated(now, lifetime, Some(self.window))?, &issuer(&self.certificate, &self.key)?)
+        super::sign_leaf(
+            csr,
+            id,
+            params_with_validity(now, lifetime, Some(self.window))?,
+            &issuer(&self.certificate, &self.key)?,
+        )
     }
 
     /// Signs a cluster's intermediate over the key in `csr`: path length 0, the trust domain as its only URI name and
@@ -242,7 +247,7 @@ impl RootAuthority {
     ) -> Result<Vec<u8>, IdentityError> {
         self.check_domain(domain)?;
         let key = requested_key(csr)?;
-        let mut params = dated(now, lifetime, Some(self.window))?;
+        let mut params = params_with_validity(now, lifetime, Some(self.window))?;
         params.distinguished_name = named(self.federation.as_str(), format!("{domain} intermediate"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -270,8 +275,8 @@ impl RootAuthority {
     ///
     /// # Errors
     /// [`IdentityError::Crypto`].
-    pub fn sign_succession(&self, next: &[u8]) -> Result<Succession, IdentityError> {
-        crate::succession::sign(&self.federation, next, &self.certificate, &self.key)
+    pub fn sign_succession(&self, next_root: &[u8]) -> Result<Succession, IdentityError> {
+        crate::succession::sign(&self.federation, next_root, &self.certificate, &self.key)
     }
 
     fn check_domain(&self, domain: &TrustDomain) -> Result<(), IdentityError> {

@@ -160,7 +160,7 @@ fn certified(federation: &TestFederation) -> GatewayCredentials {
     let requests = keys.requests().expect("requested");
     let gateway = id("spiffe://us-east.acme.mesh/gateway/gw-1");
     let certificates = federation.root.certify(&requests, &gateway, HOUR, federation.now).expect("signed");
-    keys.certified(&certificates).expect("they fit")
+    keys.into_credentials(&certificates).expect("they fit")
 }
 
 #[test]
@@ -248,8 +248,8 @@ fn certificates_for_other_keys_or_of_another_kind_are_refused() {
     let good = certify(&requests).expect("signed");
     let mut swapped = good.clone();
     std::mem::swap(&mut swapped.gateway, &mut swapped.intermediate);
-    assert!(keys.clone().certified(&swapped).is_err());
-    assert!(GatewayKeys::generate().expect("made").certified(&good).is_err());
+    assert!(keys.clone().into_credentials(&swapped).is_err());
+    assert!(GatewayKeys::generate().expect("made").into_credentials(&good).is_err());
     requests.gateway_key = requests.authority_key;
     assert!(matches!(certify(&requests), Err(IdentityError::KeyMismatch)));
 }

@@ -135,24 +135,25 @@ impl<A, C, H> DialAttempt<A, C, H> {
 }
 
 /// Returns the start time and segment size of the next attempt on a path, if any. `began` is the start of the dial.
-fn schedule<A: PartialEq, C, H>(
-    way: &DialCandidate<A>,
-    all: &[DialAttempt<A, C, H>],
+fn schedule_attempt<A: PartialEq, C, H>(
+    candidate: &DialCandidate<A>,
+    all_attempts: &[DialAttempt<A, C, H>],
     began: Instant,
 ) -> Option<(Instant, Segments)> {
-    let own = || all.iter().filter(|attempt| attempt.way.address == way.address);
+    let own = || all_attempts.iter().filter(|attempt| attempt.way.address == candidate.address);
     let Some(last) = own().next_back() else {
-        let wait_for = |other: &DialAttempt<A, C, H>| match (way.fallback_delay, other.way.fallback_delay) {
+        let wait_for = |other: &DialAttempt<A, C, H>| match (candidate.fallback_delay, other.way.fallback_delay) {
             (Some(delay), None) => Some(began + delay),
-            _ => {
-                all.iter().find(|first| first.way.address == other.way.address).map(|first| first.began + ATTEMPT_DELAY)
-            }
+            _ => all_attempts
+                .iter()
+                .find(|first| first.way.address == other.way.address)
+                .map(|first| first.began + ATTEMPT_DELAY),
         };
-        let at = all.iter().filter(|other| other.is_running()).filter_map(wait_for).max();
-        return (all.len() < SOCKETS_MAX).then_some((at.unwrap_or(began), Segments::Full));
+        let at = all_attempts.iter().filter(|other| other.is_running()).filter_map(wait_for).max();
+        return (all_attempts.len() < SOCKETS_MAX).then_some((at.unwrap_or(began), Segments::Full));
     };
-    let is_quick =
-        way.is_load_balanced && (all.len() < QUICK_SOCKETS_MAX || own().count() < QUICK_SOCKETS_PER_PATH_MIN);
+    let is_quick = candidate.is_load_balanced
+        && (all_attempts.len() < QUICK_SOCKETS_MAX || own().count() < QUICK_SOCKETS_PER_PATH_MIN);
     let pause = match own().count() {
         _ if !is_quick => CONNECT_HEDGE_DELAY,
         1 => ATTEMPT_DELAY,
@@ -162,7 +163,7 @@ fn schedule<A: PartialEq, C, H>(
         .then(|| last.began + pause);
     let handshakes = own().filter_map(|attempt| Some((attempt.began, attempt.connected_in?)));
     let handshake_overdue = handshakes.zip(0..).last().map(|((began, took), before)| {
-        let patience = RoundTrip::from_sample(took).hedge_delay().max(way.hedge_delay_min);
+        let patience = RoundTrip::from_sample(took).hedge_delay().max(candidate.hedge_delay_min);
         began + took + patience.saturating_mul(1 << before).min(CONNECT_HEDGE_DELAY.max(patience))
     });
     let is_open = connect_overdue.is_some() || own().any(DialAttempt::is_running);
@@ -175,15 +176,18 @@ fn schedule<A: PartialEq, C, H>(
 
 /// Returns the attempt that is due first. Retries must leave one socket for each untried path.
 fn next_attempt<A: PartialEq, C, H>(
-    mut ways: Vec<DialCandidate<A>>,
-    all: &[DialAttempt<A, C, H>],
+    mut candidates: Vec<DialCandidate<A>>,
+    all_attempts: &[DialAttempt<A, C, H>],
     began: Instant,
 ) -> Option<((Instant, Segments), DialCandidate<A>)> {
-    let is_untried = |way: &DialCandidate<A>| all.iter().all(|attempt| attempt.way.address != way.address);
-    if all.len() + ways.iter().filter(|way| is_untried(way)).count().max(1) >= SOCKETS_MAX {
-        ways.retain(is_untried);
+    let is_untried = |way: &DialCandidate<A>| all_attempts.iter().all(|attempt| attempt.way.address != way.address);
+    if all_attempts.len() + candidates.iter().filter(|way| is_untried(way)).count().max(1) >= SOCKETS_MAX {
+        candidates.retain(is_untried);
     }
-    ways.into_iter().filter_map(|way| Some((schedule(&way, all, began)?, way))).min_by_key(|((at, _), _)| *at)
+    candidates
+        .into_iter()
+        .filter_map(|way| Some((schedule_attempt(&way, all_attempts, began)?, way)))
+        .min_by_key(|((at, _), _)| *at)
 }
 
 /// Returns the dial's overall timeout, which relayed attempts may extend.
@@ -203,7 +207,7 @@ fn overall_timeout<A, C, H>(all: &[DialAttempt<A, C, H>]) -> Duration {
 /// When all paths have failed, the error of the direct attempt that got furthest. Ties go to the latest attempt,
 /// because the server may have timed out earlier handshakes.
 pub async fn dial<A, S, T, C, H>(
-    ways: impl Fn() -> Vec<DialCandidate<A>>,
+    candidates: impl Fn() -> Vec<DialCandidate<A>>,
     connect: impl Fn(A, Segments) -> C,
     handshake: impl Fn(S) -> H,
     progress: &ConnectRtt,
@@ -216,7 +220,7 @@ where
     let (began, mut attempts) = (Instant::now(), Vec::<DialAttempt<A, C, H>>::new());
     while began.elapsed() < overall_timeout(&attempts) {
         let (now, deadline) = (Instant::now(), began + overall_timeout(&attempts));
-        let look_at = match next_attempt(ways(), &attempts, began) {
+        let look_at = match next_attempt(candidates(), &attempts, began) {
             Some(((at, segments), way)) if at <= now => {
                 let stage = DialStage::Connecting(Box::pin(connect(way.address.clone(), segments)));
                 attempts.push(DialAttempt { way, segments, began: now, connected_in: None, stage });
@@ -306,11 +310,11 @@ fn best_error<A, C, H>(mut attempts: Vec<DialAttempt<A, C, H>>) -> DialFailure {
 /// # Errors
 /// The same as for [`dial`].
 pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::Result<S>>>(
-    ways: Vec<DialCandidate<A>>,
+    candidates: Vec<DialCandidate<A>>,
     connect: impl Fn(A) -> C,
 ) -> io::Result<S> {
     let (connect, handshake) = (|address, _| connect(address), |socket| std::future::ready(Ok(socket)));
-    Ok(dial(|| ways.clone(), connect, handshake, &ConnectRtt::new()).await?.0)
+    Ok(dial(|| candidates.clone(), connect, handshake, &ConnectRtt::new()).await?.0)
 }
 
 fn report_small_segments(address: &dyn Display) {

@@ -77,7 +77,7 @@ impl PublicCertificates {
     /// # Errors
     /// When the directory cannot be read, or has no certificates or more than [`Self::MAX`]. The previous ones are
     /// kept.
-    pub fn read(&self, directory: &Path) -> Result<LoadedCertificates, IdentityError> {
+    pub fn load_directory(&self, directory: &Path) -> Result<LoadedCertificates, IdentityError> {
         let failed = |source| IdentityError::File { action: "read", path: directory.to_owned(), source };
         let entries = fs::read_dir(directory).map_err(failed)?;
         let mut files = Vec::new();
@@ -96,18 +96,18 @@ impl PublicCertificates {
             let read = read_one(&file);
             (file, read)
         });
-        Ok(self.replace(read))
+        Ok(self.replace_certificates(read))
     }
 
     /// Replaces the certificates with the first [`Self::MAX`] of `all`.
     pub fn set_certificates<'a>(&self, all: impl IntoIterator<Item = InlineCertificate<'a>>) -> LoadedCertificates {
-        self.replace(all.into_iter().take(Self::MAX).map(|InlineCertificate { name, chain, key }| {
+        self.replace_certificates(all.into_iter().take(Self::MAX).map(|InlineCertificate { name, chain, key }| {
             let read = parse(&name, chain, &name, key);
             (name, read)
         }))
     }
 
-    fn replace(
+    fn replace_certificates(
         &self,
         all: impl Iterator<Item = (PathBuf, Result<ServerCertificate, IdentityError>)>,
     ) -> LoadedCertificates {
@@ -214,10 +214,16 @@ mod tests {
     fn a_client_gets_a_certificate_valid_for_its_sni_or_none() {
         let directory = tempfile::tempdir().expect("a directory");
         let certificates = PublicCertificates::default();
-        assert!(certificates.read(directory.path()).expect_err("empty").to_string().contains("1 to 256 certificates"));
+        assert!(
+            certificates
+                .load_directory(directory.path())
+                .expect_err("empty")
+                .to_string()
+                .contains("1 to 256 certificates")
+        );
         write(directory.path(), "a", &["www.example.com", "example.com"]);
         write(directory.path(), "b", &["*.example.com"]);
-        assert_eq!(certificates.read(directory.path()).expect("read").in_use, 2);
+        assert_eq!(certificates.load_directory(directory.path()).expect("read").in_use, 2);
         let shown = |name: &str| {
             let chosen = certificates.choose(name, &[SignatureScheme::ECDSA_NISTP256_SHA256], false)?;
             certificates.all().iter().position(|shown| Arc::ptr_eq(&shown.key, &chosen))
@@ -235,7 +241,7 @@ mod tests {
     fn a_wildcard_may_be_below_a_top_level_domain() {
         let (directory, certificates) = (tempfile::tempdir().expect("a directory"), PublicCertificates::default());
         write(directory.path(), "a", &["*.org"]);
-        certificates.read(directory.path()).expect("read");
+        certificates.load_directory(directory.path()).expect("read");
         assert!(certificates.covers("example.org", "other.org"));
     }
 
@@ -245,7 +251,7 @@ mod tests {
         let certificates = PublicCertificates::default();
         let own = write(directory.path(), "a", &["example.com"]);
         write(directory.path(), "b", &["old.example.org"]);
-        assert!(certificates.read(directory.path()).expect("read").failed.is_empty());
+        assert!(certificates.load_directory(directory.path()).expect("read").failed.is_empty());
         let nonsense = || fs::write(directory.path().join("a.key"), "nonsense").expect("written");
         let others = || write_key(directory.path(), "a", &KeyPair::generate().expect("a key"));
         for (renewed, spoil, expected) in [
@@ -254,7 +260,7 @@ mod tests {
         ] {
             spoil();
             write(directory.path(), "b", &[renewed]);
-            let LoadedCertificates { in_use, failed } = certificates.read(directory.path()).expect("read");
+            let LoadedCertificates { in_use, failed } = certificates.load_directory(directory.path()).expect("read");
             let error = failed.iter().map(ToString::to_string).collect::<String>();
             assert!(failed.len() == 1 && error.contains("a.key") && error.contains(expected), "{error}");
             assert!(in_use == 2 && certificates.covers("example.com", "example.com"), "the earlier one stays");
@@ -265,12 +271,12 @@ mod tests {
         write_key(directory.path(), "a", &own);
         write_key(directory.path(), "c", &own);
         fs::write(directory.path().join("c.crt"), "nonsense").expect("written");
-        let LoadedCertificates { in_use, failed } = certificates.read(directory.path()).expect("read");
+        let LoadedCertificates { in_use, failed } = certificates.load_directory(directory.path()).expect("read");
         let error = failed.iter().map(ToString::to_string).collect::<String>();
         assert!(in_use == 2 && error.contains("c.crt") && error.contains("a chain of PEM certificates"), "{error}");
         // A removed certificate is not served.
         fs::remove_file(directory.path().join("a.crt")).expect("removed");
-        certificates.read(directory.path()).expect("read");
+        certificates.load_directory(directory.path()).expect("read");
         assert!(!certificates.covers("example.com", "example.com"));
     }
 }

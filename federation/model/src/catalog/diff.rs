@@ -13,22 +13,22 @@ impl LocalCatalog {
     /// The commands that turn `agreed`, the registry's record of this cluster's exports, into what the
     /// catalog says now. Empty when they agree. Order: withdrawals, then sets, each by name.
     #[must_use]
-    pub fn diff(&self, agreed: &ClusterExports) -> Vec<Command> {
-        self.diff_of(self.services.keys().chain(agreed.keys()).collect(), agreed)
+    pub fn diff(&self, registered: &ClusterExports) -> Vec<Command> {
+        self.diff_services(self.services.keys().chain(registered.keys()).collect(), registered)
     }
 
     /// Like [`diff`](Self::diff), given an earlier `catalog` and `record` that matched. Only services that changed
     /// since then are compared.
     #[must_use]
-    pub fn diff_since(&self, catalog: &Self, record: &ClusterExports, agreed: &ClusterExports) -> Vec<Command> {
+    pub fn diff_since(&self, catalog: &Self, record: &ClusterExports, registered: &ClusterExports) -> Vec<Command> {
         let services = catalog.services.diff(&self.services).map(key);
         let traffic = catalog.traffic.diff(&self.traffic).map(key);
-        self.diff_of(services.chain(traffic).chain(record.diff(agreed).map(key)).collect(), agreed)
+        self.diff_services(services.chain(traffic).chain(record.diff(registered).map(key)).collect(), registered)
     }
 
-    fn diff_of(&self, names: BTreeSet<&ServiceName>, agreed: &ClusterExports) -> Vec<Command> {
+    fn diff_services(&self, names: BTreeSet<&ServiceName>, registered: &ClusterExports) -> Vec<Command> {
         let mut commands: Vec<Command> =
-            names.into_iter().filter_map(|name| self.command_for(name, agreed.get(name))).collect();
+            names.into_iter().filter_map(|name| self.command_for(name, registered.get(name))).collect();
         commands.sort_by_key(|command| matches!(command, Command::SetExport { .. }));
         commands
     }

@@ -102,16 +102,16 @@ impl GroupStats {
 
     /// Adds the results of calls that started at `began`. Returns whether they confirm a suspected fault of the
     /// cluster. The baseline is frozen while `is_shifting`.
-    fn add(&mut self, results: &Tally, is_shifting: bool, began: f64, now: f64) -> bool {
+    fn add_and_detect_fault(&mut self, results: &Tally, is_shifting: bool, began: f64, now: f64) -> bool {
         let elapsed = self.recent.add(results, now);
         let recent = self.recent.tally;
         if !is_shifting {
             let is_new = recent.calls <= WARM_UP_CALLS || now < self.first_at + WARM_UP_SECS;
             let weight = if is_new { 1.0 } else { elapsed.min(1.0) / BASELINE_ADAPTATION_SECS };
-            self.baseline_lateness += weight * (recent.lateness() - self.baseline_lateness);
+            self.baseline_lateness += weight * (recent.mean_late_cost() - self.baseline_lateness);
         }
-        let is_suspect = recent.exceeds(TOLERATED_COST + 1.5 * self.baseline_lateness)
-            || recent.only_failures().exceeds(TOLERATED_COST);
+        let is_suspect = recent.significantly_exceeds(TOLERATED_COST + 1.5 * self.baseline_lateness)
+            || recent.only_failures().significantly_exceeds(TOLERATED_COST);
         self.suspect_since = is_suspect.then(|| self.suspect_since.unwrap_or(now));
         results.cost > 0.0
             && self.suspect_since.is_some_and(|since| began > since || now >= since + FAULT_CONFIRMATION_SECS)
@@ -163,9 +163,9 @@ impl Comparison {
     /// Records one of this caller's calls.
     pub fn record(&mut self, group: &Group, CallSample { kind, began, outcome }: CallSample, now: f64) {
         self.called_at = now;
-        let results = Tally::of(outcome, self.usual.limit(kind));
+        let results = Tally::from_outcome(outcome, self.usual.limit(kind));
         if let CallOutcome::Answered(Some(took)) = outcome {
-            self.usual.learn(kind, took, !self.is_shifting(), now);
+            self.usual.record_latency(kind, took, !self.is_shifting(), now);
         }
         // Report a call only if reporting was already active. The failed or slow call that activates it would bias the
         // sample.
@@ -179,19 +179,20 @@ impl Comparison {
         if is_bad {
             record.own_bad_at = now;
         }
-        self.add(group, &results, began, now);
+        self.add_results(group, &results, began, now);
     }
 
     fn record_of(&mut self, group: &Group, now: f64) -> &mut GroupStats {
         self.records.entry(group.clone()).or_insert_with(|| GroupStats { first_at: now, ..GroupStats::default() })
     }
 
-    fn add(&mut self, group: &Group, results: &Tally, began: f64, now: f64) {
-        self.shifts.iter_mut().for_each(|shift| shift.add(group, results, began, now));
+    fn add_results(&mut self, group: &Group, results: &Tally, began: f64, now: f64) {
+        self.shifts.iter_mut().for_each(|shift| shift.add_results(group, results, began, now));
         let is_shifting = self.is_shifting();
         let record = self.record_of(group, now);
         // Fail over only from a cluster that recently received regular calls, not just trial calls.
-        if record.add(results, is_shifting, began, now) && record.chosen_at.is_some_and(|at| at >= began - IN_USE_SECS)
+        if record.add_and_detect_fault(results, is_shifting, began, now)
+            && record.chosen_at.is_some_and(|at| at >= began - IN_USE_SECS)
         {
             let recent = record.recent.tally;
             self.begin_trial(group, &recent, now);
@@ -245,13 +246,13 @@ impl Comparison {
     }
 
     /// Adds the results that other callers have had since the last exchange.
-    pub fn add_pooled(&mut self, pooled: &[(Group, Tally)], now: f64) {
+    pub fn add_pooled_results(&mut self, pooled: &[(Group, Tally)], now: f64) {
         let calls: f64 = pooled.iter().map(|(_, results)| results.total()).sum();
         let weight = ((POOLED_SAMPLE_SIZE - self.reported_calls) / calls.max(1.0)).min(1.0);
         if weight > 0.0 && self.is_exchanging(now) {
             for (group, results) in pooled {
                 if self.records.contains_key(group) || self.receivers.contains(group) {
-                    self.add(group, &results.scaled(weight), now - POOLED_AGE_SECS, now);
+                    self.add_results(group, &results.scaled(weight), now - POOLED_AGE_SECS, now);
                 }
             }
         }

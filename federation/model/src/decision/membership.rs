@@ -61,7 +61,8 @@ pub fn may_call<'a>(view: &'a View, peer: &SpiffeId, service: &ServiceName) -> R
     }
     let foreign = *peer_cluster != view.site.cluster;
     let is_open = |found: &Service| {
-        found.exported_here && ExportTo::admits(found.export_to.as_deref(), peer_cluster, view.trust_in(peer_cluster))
+        found.exported_here
+            && ExportTo::allows_cluster(found.export_to.as_deref(), peer_cluster, view.trust_in(peer_cluster))
     };
     let found = view.services.get(service).filter(|found| !foreign || is_open(found));
     found.map(|found| &**found).ok_or_else(|| MembershipDenial::NotExported(service.clone()))

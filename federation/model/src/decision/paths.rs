@@ -119,7 +119,7 @@ impl Paths {
 
     /// The hop by which the gateway itself is dialed, if there is one.
     #[must_use]
-    pub fn hop(&self) -> Option<&Hop> {
+    pub fn first_dial_hop(&self) -> Option<&Hop> {
         self.preferred.iter().find_map(|path| if let GatewayPath::Dial(hop) = path { Some(hop) } else { None })
     }
 }
@@ -156,10 +156,10 @@ pub struct PathObservations<'a> {
 }
 
 fn is_similar(round_trip: Duration, to: Duration) -> bool {
-    round_trip <= longest_similar(to)
+    round_trip <= similar_round_trip_max(to)
 }
 
-fn longest_similar(round_trip: Duration) -> Duration {
+fn similar_round_trip_max(round_trip: Duration) -> Duration {
     round_trip + round_trip / 4 + ROUND_TRIP_MARGIN
 }
 
@@ -173,12 +173,12 @@ impl PathObservations<'_> {
     }
 
     /// Returns a gateway's last reachability report, even if the gateway is down.
-    fn last_links(&self, id: NodeId) -> Option<&ReachabilityReport> {
+    fn last_report(&self, id: NodeId) -> Option<&ReachabilityReport> {
         self.peers.get(&id)?.links.as_deref()
     }
 
     /// The reports of the gateways that are up.
-    fn live_links(&self) -> impl Iterator<Item = (NodeId, &ReachabilityReport)> {
+    fn live_reports(&self) -> impl Iterator<Item = (NodeId, &ReachabilityReport)> {
         let up = self
             .probes
             .keys()
@@ -188,7 +188,7 @@ impl PathObservations<'_> {
     }
 
     /// Returns the best-ranked hops to a gateway among those whose probe succeeded.
-    fn hops(&self, id: NodeId) -> impl Iterator<Item = &Hop> {
+    fn best_hops(&self, id: NodeId) -> impl Iterator<Item = &Hop> {
         let answering =
             self.probes.get(&id).into_iter().flatten().filter(|probe| probe.verdict == ProbeStatus::Answers);
         let best = answering.clone().map(|probe| probe.rank).min();
@@ -197,9 +197,9 @@ impl PathObservations<'_> {
 
     /// Returns the paths to every other gateway. `last` is the previous result.
     #[must_use]
-    pub fn choose<'l>(&self, last: impl Fn(NodeId) -> Option<&'l Paths>) -> BTreeMap<NodeId, Paths> {
+    pub fn choose_paths<'l>(&self, last: impl Fn(NodeId) -> Option<&'l Paths>) -> BTreeMap<NodeId, Paths> {
         let relays: Vec<_> = self
-            .live_links()
+            .live_reports()
             .filter(|(_, links)| links.connected.values().any(|heard| heard.relay_round_trip.is_some()))
             .collect();
         self.members.keys().map(|id| (*id, self.paths_to(*id, &relays, last(*id)))).collect()
@@ -207,7 +207,7 @@ impl PathObservations<'_> {
 
     fn paths_to(&self, id: NodeId, relays: &[(NodeId, &ReachabilityReport)], last: Option<&Paths>) -> Paths {
         let dialed: Vec<GatewayPath> =
-            self.hops(id).cloned().map(GatewayPath::Dial).take(PREFERRED_PATHS_MAX).collect();
+            self.best_hops(id).cloned().map(GatewayPath::Dial).take(PREFERRED_PATHS_MAX).collect();
         if !dialed.is_empty() {
             return Paths { preferred: dialed, standby: Vec::new() };
         }
@@ -215,7 +215,7 @@ impl PathObservations<'_> {
         for (relay, links) in relays {
             let Some(beyond) = links.relay_round_trip(id) else { continue };
             let round_trip = self.round_trip(*relay) + beyond;
-            relayed.extend(self.hops(*relay).map(|hop| (round_trip, GatewayPath::Relay(*relay, hop.clone()))));
+            relayed.extend(self.best_hops(*relay).map(|hop| (round_trip, GatewayPath::Relay(*relay, hop.clone()))));
         }
         let is_avoided =
             |path: &GatewayPath| path.relay(self.own).is_some_and(|relay| self.avoided.contains(&(id, relay)));
@@ -229,7 +229,8 @@ impl PathObservations<'_> {
         let nearest = relayed.iter().map(|(round_trip, _)| *round_trip).min().unwrap_or_default();
         let is_used = |path: &GatewayPath| last.is_some_and(|last| last.preferred.contains(path));
         let (near, far): (Vec<_>, Vec<_>) = relayed.into_iter().partition(|(round_trip, path)| {
-            !is_attached && is_similar(*round_trip, if is_used(path) { longest_similar(nearest) } else { nearest })
+            !is_attached
+                && is_similar(*round_trip, if is_used(path) { similar_round_trip_max(nearest) } else { nearest })
         });
         let near =
             is_attached.then_some(GatewayPath::DialBack).into_iter().chain(near.into_iter().map(|(_, path)| path));
@@ -240,7 +241,7 @@ impl PathObservations<'_> {
     /// Returns this gateway's reachability report. Round-trip times keep their value from `last` unless they differ
     /// significantly, so that reports rarely change.
     #[must_use]
-    pub fn links(
+    pub fn reachability_report(
         &self,
         is_relay: bool,
         is_client: impl Fn(NodeId) -> bool,
@@ -255,7 +256,7 @@ impl PathObservations<'_> {
         for id in last.connected.keys().chain(self.probes.keys()).copied() {
             let next = self.peers.get(&id).filter(|peer| peer.has_health_stream()).map(|peer| PeerReachability {
                 relay_round_trip: (is_relay && self.attached.contains(&id)).then(|| round_trip(id)),
-                is_dialed: self.hops(id).next().is_some(),
+                is_dialed: self.best_hops(id).next().is_some(),
                 is_hub_client: is_client(id),
                 is_outdated: peer.is_outdated(),
                 summary: peer.summary.clone().filter(|_| is_client(id)),
@@ -290,7 +291,7 @@ impl PathObservations<'_> {
     pub fn needs_dial_back(&self, is_attached: bool) -> bool {
         let witnesses = self.reporters();
         self.probed_remote_gateways().any(|id| {
-            let says_so = self.last_links(*id).is_some_and(|links| links.undialable.contains(&self.own));
+            let says_so = self.last_report(*id).is_some_and(|links| links.undialable.contains(&self.own));
             match self.is_up(*id) {
                 true => says_so,
                 false => (says_so && is_attached) || (self.all_probes_failed(*id) && witnesses.contains_key(id)),
@@ -305,7 +306,7 @@ impl PathObservations<'_> {
     /// Returns the gateways that are attached to a relay which this gateway can dial.
     #[must_use]
     pub fn reachable_via_relay(&self) -> BTreeSet<NodeId> {
-        let dialed = self.live_links().filter(|(relay, _)| self.hops(*relay).next().is_some());
+        let dialed = self.live_reports().filter(|(relay, _)| self.best_hops(*relay).next().is_some());
         dialed
             .flat_map(|(_, links)| &links.connected)
             .filter_map(|(id, heard)| heard.relay_round_trip.map(|_| *id))
@@ -316,7 +317,7 @@ impl PathObservations<'_> {
     #[must_use]
     pub fn reporters(&self) -> BTreeMap<NodeId, NodeId> {
         let mut all = BTreeMap::new();
-        for (witness, links) in self.live_links() {
+        for (witness, links) in self.live_reports() {
             for id in links.connected.keys() {
                 all.entry(*id).or_insert(witness);
             }
@@ -330,29 +331,32 @@ impl PathObservations<'_> {
     /// An unwatched member cannot report that it fails to dial this gateway, yet its first call must succeed. So this
     /// gateway also attaches to the hubs whenever such a member exists.
     #[must_use]
-    pub fn attachments<'p>(
+    pub fn peers_to_attach_to<'p>(
         &self,
         needs_dial_back: bool,
         watched: &BTreeMap<NodeId, WatchTerms>,
         paths: impl Fn(NodeId) -> Option<&'p Paths>,
     ) -> BTreeSet<NodeId> {
         let is_hub = |id: &NodeId| watched.get(id).is_some_and(|watch| watch.is_hub);
-        let is_mutual = |id: &NodeId| self.last_links(*id).is_some_and(|links| links.connected.contains_key(&self.own));
+        let is_mutual =
+            |id: &NodeId| self.last_report(*id).is_some_and(|links| links.connected.contains_key(&self.own));
         let dials_this = |id: &NodeId| {
-            self.last_links(*id).and_then(|links| links.connected.get(&self.own)).is_some_and(|own| own.is_dialed)
+            self.last_report(*id).and_then(|links| links.connected.get(&self.own)).is_some_and(|own| own.is_dialed)
         };
         let has_strangers = self
             .members
             .keys()
             .any(|id| !is_hub(id) && !dials_this(id) && !self.peers.get(id).is_some_and(PeerHealth::is_outdated));
-        let is_useful = |id: &NodeId| match self.last_links(*id) {
+        let is_useful = |id: &NodeId| match self.last_report(*id) {
             Some(links) if needs_dial_back => (links.is_relay && is_hub(id)) || links.undialable.contains(&self.own),
             Some(links) => has_strangers && links.is_relay && is_hub(id) && is_mutual(id),
             // Version 0.2.0 reports no links.
             None => needs_dial_back && is_hub(id) && !self.is_up(*id),
         };
-        let dialed =
-            self.probed_remote_gateways().copied().filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
+        let dialed = self
+            .probed_remote_gateways()
+            .copied()
+            .filter(|id| paths(*id).is_some_and(|paths| paths.first_dial_hop().is_some()));
         let (hubs, others): (Vec<_>, Vec<_>) = dialed.filter(is_useful).partition(is_hub);
         hubs.into_iter().chain(others).take(ATTACHMENTS_MAX).collect()
     }
@@ -368,12 +372,12 @@ impl PathObservations<'_> {
         controls: &[(NodeId, SocketAddr)],
     ) -> DialTargets {
         let hears = |sibling: NodeId| {
-            self.is_up(sibling) && self.last_links(sibling).is_some_and(|links| !links.absent.contains(&id))
+            self.is_up(sibling) && self.last_report(sibling).is_some_and(|links| !links.absent.contains(&id))
         };
         let own = controls.iter().filter(|(gateway, _)| *gateway == self.own || hears(*gateway));
-        let own = distinct(own.map(|(_, control)| *control), STANDBY_PATHS_MAX);
+        let own = distinct_addresses(own.map(|(_, control)| *control), STANDBY_PATHS_MAX);
         let by_itself = |paths: &[GatewayPath]| {
-            distinct(
+            distinct_addresses(
                 paths.iter().filter_map(GatewayPath::address).filter(|_| sidecars != SidecarPath::Gateway),
                 PREFERRED_PATHS_MAX,
             )
@@ -385,13 +389,13 @@ impl PathObservations<'_> {
         }
         let own = own.into_iter().filter(|_| sidecars == SidecarPath::Auto);
         let standby = standby.into_iter().filter(|address| !addresses.contains(address)).take(STANDBY_PATHS_MAX / 2);
-        let fallbacks = distinct(standby.chain(own), STANDBY_PATHS_MAX);
-        DialTargets { addresses, fallbacks, is_indirect: paths.hop().is_none() }
+        let fallbacks = distinct_addresses(standby.chain(own), STANDBY_PATHS_MAX);
+        DialTargets { addresses, fallbacks, is_indirect: paths.first_dial_hop().is_none() }
     }
 }
 
 /// Returns the first `limit` distinct addresses.
-fn distinct(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
+fn distinct_addresses(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     addresses.filter(|address| seen.insert(*address)).take(limit).collect()
 }

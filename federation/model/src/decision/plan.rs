@@ -230,7 +230,7 @@ impl LocalityPlan {
 pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
     let plan = plan_for_candidates(service, port, &candidates(service, port, here, Probes::Count, &usable), &usable);
     if plan.levels.is_empty() {
-        distribute(service, port, &candidates(service, port, here, Probes::Ignored, &|_| true), &|_| true).0
+        distribute_traffic(service, port, &candidates(service, port, here, Probes::Ignored, &|_| true), &|_| true).0
     } else {
         plan
     }
@@ -259,7 +259,7 @@ fn plan_for_candidates(
 ) -> LocalityPlan {
     let usable: Vec<bool> = candidates.iter().map(|candidate| usable(&candidate.destination.key(port))).collect();
     let well = |index: usize| candidates[index].reachable && usable[index];
-    let (plan, is_short) = distribute(service, port, candidates, &well);
+    let (plan, is_short) = distribute_traffic(service, port, candidates, &well);
     if !is_short || (has_fixed_shares(service, port) && !plan.levels.is_empty()) {
         return plan;
     }
@@ -268,12 +268,12 @@ fn plan_for_candidates(
         let candidate = &candidates[index];
         candidate.reachable && (usable[index] || panicking.contains(&candidate.proximity))
     };
-    distribute(service, port, candidates, &healthy_or_panicking).0
+    distribute_traffic(service, port, candidates, &healthy_or_panicking).0
 }
 
 /// Distributes all requests among the candidates. `healthy` takes a candidate's index. Also returns whether the
 /// requests exceed the candidates' capacity.
-fn distribute(
+fn distribute_traffic(
     service: &Service,
     port: u16,
     candidates: &[PlanCandidate],
@@ -283,8 +283,10 @@ fn distribute(
     let (pool, shares) =
         (CandidatePool { candidates, healthy }, if divided.is_empty() { &[WHOLE][..] } else { &divided });
     let (levels, is_short) = match service.steering() {
-        None => pool.divide(shares, |candidate| Some(candidate.share)),
-        Some(steering) => (steered::levels(&pool, steering, shares, uses_export_steering(service, port)), true),
+        None => pool.divide_into_levels(shares, |candidate| Some(candidate.share)),
+        Some(steering) => {
+            (steered::priority_levels(&pool, steering, shares, uses_export_steering(service, port)), true)
+        }
     };
     (LocalityPlan { levels }, is_short)
 }
@@ -381,19 +383,23 @@ struct CandidatePool<'a> {
 
 impl CandidatePool<'_> {
     /// The candidates that can take requests.
-    fn serving(&self) -> impl Iterator<Item = &PlanCandidate> {
+    fn serving_candidates(&self) -> impl Iterator<Item = &PlanCandidate> {
         let all = self.candidates.iter().enumerate();
         all.filter(|(index, candidate)| candidate.ready > 0 && (self.healthy)(*index)).map(|(_, candidate)| candidate)
     }
 
     /// Distributes each of the `shares` among its candidates, and scales the result to [`WHOLE`]. `share_of` maps a
     /// candidate to an index in `shares`. Also returns whether any share exceeded its candidates' capacity.
-    fn divide(&self, shares: &[u32], share_of: impl Fn(&PlanCandidate) -> Option<usize>) -> (Vec<Priority>, bool) {
+    fn divide_into_levels(
+        &self,
+        shares: &[u32],
+        share_of: impl Fn(&PlanCandidate) -> Option<usize>,
+    ) -> (Vec<Priority>, bool) {
         let (mut levels, mut is_short) = (Vec::new(), false);
         for (share, whole) in shares.iter().enumerate().filter(|(_, whole)| **whole > 0) {
             is_short |= self.fill_levels(&mut levels, *whole, |candidate| share_of(candidate) == Some(share)) > 0;
         }
-        scale(&mut levels, WHOLE);
+        scale_shares(&mut levels, WHOLE);
         (levels, is_short)
     }
 
@@ -403,7 +409,7 @@ impl CandidatePool<'_> {
         let mut unassigned = whole;
         for proximity in Proximity::ALL {
             let is_member = |candidate: &&PlanCandidate| candidate.proximity == proximity && is_selected(candidate);
-            let chosen: Vec<&PlanCandidate> = self.serving().filter(is_member).collect();
+            let chosen: Vec<&PlanCandidate> = self.serving_candidates().filter(is_member).collect();
             if chosen.is_empty() {
                 continue;
             }
@@ -422,7 +428,7 @@ impl CandidatePool<'_> {
 }
 
 /// Scales the shares proportionally, so that their sum is `whole`. The first level with a share gets the remainder.
-fn scale(levels: &mut [Priority], whole: u32) {
+fn scale_shares(levels: &mut [Priority], whole: u32) {
     let Some(first) = levels.iter().position(|level| level.share > 0) else { return };
     let assigned: u32 = levels.iter().map(|level| level.share).sum();
     levels.iter_mut().for_each(|level| level.share = level.share * whole / assigned);

@@ -105,9 +105,9 @@ pub fn data_plane_share(quota: Quota, own: u64) -> u64 {
 /// Divides the limit among gateways with the given demands, the local gateway first. Returns the division of the local
 /// gateway's allocation among its data planes.
 #[must_use]
-pub fn divide_limit(quota: Quota, gateways: Vec<u64>, planes: Vec<u64>) -> FairShare {
-    let own = gateways.first().copied().unwrap_or(0);
-    FairShare::of(FairShare::of(quota.rate(), gateways).share_for(own), planes)
+pub fn divide_limit(quota: Quota, gateway_demands: Vec<u64>, data_plane_demands: Vec<u64>) -> FairShare {
+    let own = gateway_demands.first().copied().unwrap_or(0);
+    FairShare::of(FairShare::of(quota.rate(), gateway_demands).share_for(own), data_plane_demands)
 }
 
 /// A data plane's counter for one limit. Times are in milliseconds since the Unix epoch.

@@ -125,12 +125,12 @@ fn best_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimit
         let best = waiting
             .iter()
             .enumerate()
-            .filter(|(_, (_, one))| may_share || chosen.in_cluster(&one.cluster) == 0)
+            .filter(|(_, (_, one))| may_share || chosen.count_in_cluster(&one.cluster) == 0)
             .min_by_key(|(_, (id, one))| {
-                let spread = (chosen.in_region(&one.locality), chosen.in_zone(&one.locality));
+                let spread = (chosen.count_in_region(&one.locality), chosen.count_in_zone(&one.locality));
                 // If one cluster must hold the majority, prefer an administrator: a single takeover then recovers from
                 // losing both the quorum and the administrator.
-                let siblings = chosen.in_cluster(&one.cluster);
+                let siblings = chosen.count_in_cluster(&one.cluster);
                 (
                     !one.eligible,
                     siblings,
@@ -166,15 +166,15 @@ struct VoterSet<'a> {
 }
 
 impl<'a> VoterSet<'a> {
-    fn in_cluster(&self, cluster: &ClusterName) -> usize {
+    fn count_in_cluster(&self, cluster: &ClusterName) -> usize {
         self.clusters.get(cluster).copied().unwrap_or(0)
     }
 
-    fn in_region(&self, locality: &Locality) -> usize {
+    fn count_in_region(&self, locality: &Locality) -> usize {
         self.regions.get(&locality.region).copied().unwrap_or(0)
     }
 
-    fn in_zone(&self, locality: &Locality) -> usize {
+    fn count_in_zone(&self, locality: &Locality) -> usize {
         self.zones.get(locality).copied().unwrap_or(0)
     }
 

@@ -128,8 +128,8 @@ pub struct WatchDemand {
 impl WatchInputs<'_> {
     /// Returns the gateways to watch.
     #[must_use]
-    pub fn watches(&self) -> BTreeMap<NodeId, WatchTerms> {
-        let (hubs, first_hub) = self.hubs();
+    pub fn choose_watches(&self) -> BTreeMap<NodeId, WatchTerms> {
+        let (hubs, first_hub) = self.choose_hubs();
         let is_alert = self.needs_fast_hub_watch(&hubs);
         let is_called = |other: &WatchCandidate<'_>| self.demand.clusters.contains(other.cluster);
         let close: BTreeSet<NodeId> =
@@ -137,7 +137,7 @@ impl WatchInputs<'_> {
         let watch = |other: &WatchCandidate<'_>| {
             let is_peer = self.is_sibling(other) || (self.own.is_voter && other.is_voter);
             let (is_hub, is_calling) = (is_peer || hubs.contains(&other.id), close.contains(&other.id));
-            let is_close = is_peer || is_calling || (is_hub && is_alert) || self.shares_limits(other);
+            let is_close = is_peer || is_calling || (is_hub && is_alert) || self.shares_rate_limits(other);
             let is_wanted = is_close
                 || is_hub
                 || is_called(other)
@@ -179,7 +179,7 @@ impl WatchInputs<'_> {
         other.cluster == self.own.cluster
     }
 
-    fn shares_limits(&self, other: &WatchCandidate<'_>) -> bool {
+    fn shares_rate_limits(&self, other: &WatchCandidate<'_>) -> bool {
         let may_use = other.health.is_outdated() || other.health.activity.is_some_and(|activity| activity.uses_limits);
         self.demand.uses_limits && may_use && other.role != ClusterRole::Untrusted
     }
@@ -213,7 +213,7 @@ impl WatchInputs<'_> {
     }
 
     /// Returns the hubs to watch, including preferred hubs that currently fail, and the first working hub.
-    fn hubs(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
+    fn choose_hubs(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
         let (candidates, mut hubs, mut working) =
             (self.hub_candidates(), BTreeSet::new(), Vec::<&WatchCandidate<'_>>::new());
         let misses_rendezvous = candidates.iter().any(|one| {
@@ -270,10 +270,10 @@ pub fn failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
     };
     let doubtful =
         Service { remotes: service.remotes.iter().filter(is_doubtful).map(recovered).collect(), ..service.clone() };
-    [service, &doubtful].into_iter().flat_map(first_clusters).collect()
+    [service, &doubtful].into_iter().flat_map(first_failover_clusters).collect()
 }
 
-fn first_clusters(service: &Service) -> BTreeSet<ClusterName> {
+fn first_failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
     let mut clusters = BTreeSet::new();
     let levels = service.ports.iter().flat_map(|port| plan(service, port.port, None, |_| true).levels);
     for destination in levels.flat_map(|level| level.destinations) {

@@ -21,7 +21,7 @@ impl AliasId {
     /// Returns the alias for the instances in `cluster`, or, for `None`, the alias for calls that are diverted from the
     /// ClusterIP.
     #[must_use]
-    pub fn of(service: &ServiceName, cluster: Option<&ClusterName>) -> Self {
+    pub fn for_service(service: &ServiceName, cluster: Option<&ClusterName>) -> Self {
         Self::hash(&format!("{service} {}", cluster.map_or("", ClusterName::as_str)))
     }
 
@@ -38,10 +38,10 @@ impl fmt::Display for AliasId {
 }
 
 impl ServiceName {
-    /// The name under which the alias [`AliasId::of`] gets its address.
+    /// The name under which the alias [`AliasId::for_service`] gets its address.
     #[must_use]
     pub fn alias(&self, cluster: Option<&ClusterName>) -> Self {
-        self.with_alias(AliasId::of(self, cluster))
+        self.with_alias(AliasId::for_service(self, cluster))
     }
 
     /// Returns the synthetic service name under which other clusters assign a virtual address to the instance

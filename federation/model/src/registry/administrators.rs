@@ -73,6 +73,6 @@ impl Registry {
         } else {
             administrators.remove(cluster);
         }
-        self.record(at, origin, AuditEvent::AdministratorSet { cluster: cluster.clone(), administrator });
+        self.record_audit_event(at, origin, AuditEvent::AdministratorSet { cluster: cluster.clone(), administrator });
     }
 }

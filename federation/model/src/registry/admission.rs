@@ -23,7 +23,7 @@ use crate::value::digest::Digest;
 pub(super) const PENDING_DENIED: Duration = Duration::from_secs(100 * 24 * 3600);
 /// Maximum size of a certificate or certificate request in bytes: four times the size of a federation's own.
 pub const DER_LEN_MAX: usize = 4_096;
-/// Maximum number of [seeds](Registry::seeds): the gateways of a few clusters are enough to find a live one.
+/// Maximum number of [seeds](Registry::seed_contacts): the gateways of a few clusters are enough to find a live one.
 const SEEDS_MAX: usize = 16;
 
 impl Registry {
@@ -80,7 +80,7 @@ impl Registry {
         self.check_grantor(&token.minted_by, &token.grant, None)?;
         retain(&mut self.tokens, retained);
         let event = AuditEvent::TokenMinted { token: id.clone(), gateway: token.minted_at_gateway.clone() };
-        self.record(at, &token.minted_by.clone(), event);
+        self.record_audit_event(at, &token.minted_by.clone(), event);
         self.tokens.insert(id.clone(), token);
         Ok(Outcome::Changed)
     }
@@ -116,7 +116,7 @@ impl Registry {
         if !changed {
             return Ok(Outcome::Unchanged);
         }
-        self.record(at, origin, AuditEvent::TokenRevoked { token: id.clone() });
+        self.record_audit_event(at, origin, AuditEvent::TokenRevoked { token: id.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -163,7 +163,7 @@ impl Registry {
             }
             self.admit_in_role(&newcomer.cluster, invitation.role, invitation.if_dialed)?;
             if !self.is_member(&newcomer.cluster) {
-                self.record_terms(&newcomer.cluster, invitation.terms());
+                self.record_terms(&newcomer.cluster, invitation.membership_terms());
             }
         }
         let node = self.admit_gateway(newcomer, at);
@@ -174,7 +174,11 @@ impl Registry {
             token.redemptions.push(Redemption { key: newcomer.requests.gateway_key, node, from, at });
         }
         let (cluster, gateway) = (newcomer.cluster.clone(), newcomer.gateway.clone());
-        self.record(at, origin, AuditEvent::TokenRedeemed { token: id.clone(), cluster, gateway, node, from });
+        self.record_audit_event(
+            at,
+            origin,
+            AuditEvent::TokenRedeemed { token: id.clone(), cluster, gateway, node, from },
+        );
         Ok(Outcome::Admitted { node })
     }
 
@@ -215,7 +219,7 @@ impl Registry {
         self.check_addresses(&east_west, advertised)?;
         control.iter().try_for_each(|control| self.check_address(control))?;
         let locality = self.effective_locality(origin, locality);
-        let record = self.own_node(origin, id)?;
+        let record = self.owned_node_mut(origin, id)?;
         let updated = NodeRecord { east_west, advertised: advertised.to_vec(), control, locality, ..record.clone() };
         let former = std::mem::replace(record, updated);
         Ok(if former == *record { Outcome::Unchanged } else { Outcome::Changed })
@@ -232,7 +236,7 @@ impl Registry {
     /// Returns the peers that a gateway dials until it has a copy of the registry: `first`, then the oldest gateways
     /// that have an address. Clusters that were never dialed come last.
     #[must_use]
-    pub fn seeds(&self, first: NodeId) -> BTreeMap<NodeId, Contact> {
+    pub fn seed_contacts(&self, first: NodeId) -> BTreeMap<NodeId, Contact> {
         let mut all: Vec<_> = self.members().map(|(id, node)| (*id, node.contact())).collect();
         all.retain(|(id, contact)| !contact.hosts.is_empty() && (*id == first || !self.is_untrusted(&contact.cluster)));
         all.sort_by_key(|(id, contact)| (*id != first, self.promised_role(&contact.cluster).is_some()));
@@ -306,7 +310,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         check_requests(requests)?;
-        let node = self.own_node(origin, id)?;
+        let node = self.owned_node_mut(origin, id)?;
         if node.has_requested(requests) {
             return Ok(Outcome::Unchanged);
         }
@@ -318,7 +322,7 @@ impl Registry {
         if node.pending.is_some() {
             self.check_denied_by_itself(origin)?;
         }
-        let node = self.own_node(origin, id)?;
+        let node = self.owned_node_mut(origin, id)?;
         if node.issued.iter().filter(|issued| issued.certificates.not_after > at).count() >= ISSUED_MAX {
             return Err(limit_reached("valid certificates of one gateway", ISSUED_MAX));
         }
@@ -343,7 +347,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         let root = self.trust().ok_or(Refusal::NotFounded)?.issuer().key;
-        if !self.can_issue(origin) {
+        if !self.can_issue_certificates(origin) {
             return Err(Refusal::NotKeeper { origin: origin.clone() });
         }
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
@@ -363,7 +367,11 @@ impl Registry {
         }
         let cluster = node.cluster.clone();
         node.record_certificates(pending, certificates.clone(), at);
-        self.record(at, origin, AuditEvent::Certified { node: id, cluster, authority_key: *authority_key, root });
+        self.record_audit_event(
+            at,
+            origin,
+            AuditEvent::Certified { node: id, cluster, authority_key: *authority_key, root },
+        );
         Ok(Outcome::Changed)
     }
 }

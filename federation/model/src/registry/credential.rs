@@ -141,7 +141,11 @@ impl Registry {
                 }
                 token.redemptions.clone_from(&known.redemptions);
             }
-            self.record(at, origin, AuditEvent::TokenMinted { token: id.clone(), gateway: gateway.clone() });
+            self.record_audit_event(
+                at,
+                origin,
+                AuditEvent::TokenMinted { token: id.clone(), gateway: gateway.clone() },
+            );
             changes.push((id.clone(), token));
         }
         let has_changed = !changes.is_empty();

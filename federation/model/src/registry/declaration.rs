@@ -67,8 +67,8 @@ impl Registry {
     ///
     /// # Errors
     /// The refusal that applying `declaration` would return.
-    pub fn differs_from(&self, by: (&ClusterName, &Label), declaration: &Declaration) -> Result<bool, Refusal> {
-        Ok(self.clone().declare(by, declaration, self.now)? == Outcome::Changed)
+    pub fn differs_from(&self, declarer: (&ClusterName, &Label), declaration: &Declaration) -> Result<bool, Refusal> {
+        Ok(self.clone().apply_declaration(declarer, declaration, self.now)? == Outcome::Changed)
     }
 
     /// Returns why a declaration cannot grant `right` to `cluster`; `None` if it can, or if the cluster already has the
@@ -103,7 +103,7 @@ impl Registry {
     }
 
     /// Applies all of a declaration, or nothing.
-    pub(super) fn declare(
+    pub(super) fn apply_declaration(
         &mut self,
         by @ (origin, _): (&ClusterName, &Label),
         declaration: &Declaration,
@@ -114,7 +114,7 @@ impl Registry {
         if has_changed {
             next.enable_roles();
             next.federation_mut().ok_or(Refusal::NotFounded)?.declaration = Some(declaration.clone());
-            next.record(at, origin, AuditEvent::Declared);
+            next.record_audit_event(at, origin, AuditEvent::Declared);
         }
         let Declaration { credentials, export_rules, keepers, administrators } = declaration;
         if let Some(named) = administrators {

@@ -105,7 +105,7 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         self.remove_cluster(origin, cluster, DepartureKind::Left, at)?;
-        self.record(at, origin, AuditEvent::Left { cluster: cluster.clone() });
+        self.record_audit_event(at, origin, AuditEvent::Left { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -135,7 +135,7 @@ impl Registry {
             self.record_departure(cluster, Departure { manner, by: origin.clone(), at, nodes: BTreeMap::new() });
         }
         self.revoke_credentials(cluster, at);
-        self.record(at, origin, AuditEvent::Fenced { cluster: cluster.clone(), why: why.to_owned() });
+        self.record_audit_event(at, origin, AuditEvent::Fenced { cluster: cluster.clone(), why: why.to_owned() });
         Ok(Outcome::Changed)
     }
 
@@ -158,7 +158,7 @@ impl Registry {
             }
             self.nodes.extend(gone.nodes);
         }
-        self.record(at, origin, AuditEvent::Unfenced { cluster: cluster.clone() });
+        self.record_audit_event(at, origin, AuditEvent::Unfenced { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -204,7 +204,7 @@ impl Registry {
         self.evacuated.remove(cluster);
         // Remember a fenced cluster's role without keeper rights, so that lifting the fence does not give it the root's
         // key.
-        let role = (manner != DepartureKind::Left).then(|| self.role_of(cluster).without_key());
+        let role = (manner != DepartureKind::Left).then(|| self.role_of(cluster).without_root_key());
         self.record_role(cluster, role);
         if let Some(federation) = self.federation_mut() {
             federation.administrators.remove(cluster);
@@ -254,7 +254,7 @@ impl Registry {
         for node in nodes.values() {
             self.deny_keys(node, at);
         }
-        self.deny_retired(Some(cluster), at);
+        self.deny_retired_keys(Some(cluster), at);
         nodes
     }
 

@@ -77,7 +77,11 @@ impl Registry {
             self.export_rules.insert(scope.clone(), clusters.clone());
         }
         self.enforce_rule(scope);
-        self.record(at, origin, AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+        self.record_audit_event(
+            at,
+            origin,
+            AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() },
+        );
         Ok(Outcome::Changed)
     }
 
@@ -95,7 +99,7 @@ impl Registry {
         for scope in &changed {
             self.enforce_rule(scope);
             let clusters = rules.get(*scope).cloned().unwrap_or_default();
-            self.record(at, origin, AuditEvent::ExportersSet { scope: (*scope).clone(), clusters });
+            self.record_audit_event(at, origin, AuditEvent::ExportersSet { scope: (*scope).clone(), clusters });
         }
         !changed.is_empty()
     }

@@ -97,7 +97,7 @@ impl ExportsByCluster {
         trust: ClusterTrust,
     ) -> impl Iterator<Item = &'a ClusterName> {
         let closed = self.iter().filter(move |(cluster, offer)| {
-            *cluster != caller && !ExportTo::admits(offer.export.export_to(), caller, trust)
+            *cluster != caller && !ExportTo::allows_cluster(offer.export.export_to(), caller, trust)
         });
         closed.map(|(cluster, _)| cluster)
     }
@@ -191,12 +191,12 @@ impl Exports {
         let service = self.by_service.get_key_value(service).map_or(service, |(known, _)| known).clone();
         let offers = self.by_service.get(&service).cloned().unwrap_or_default().with_export(&cluster, offer.clone());
         self.by_service.insert(service.clone(), offers);
-        let size = offer.export.size();
+        let size = offer.export.estimated_size();
         self.steering += usize::from(offer.export.needs_protocol_5());
         let before = self.by_cluster.entry(cluster.clone()).or_default().insert(service, offer);
         self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.needs_protocol_5()));
         let sum = self.sizes.entry(cluster).or_default();
-        *sum = *sum + size - before.map_or(0, |before| before.export.size());
+        *sum = *sum + size - before.map_or(0, |before| before.export.estimated_size());
     }
 
     /// Removes an export. Returns the number of the service's remaining exports, or `None` if there was no such export.
@@ -212,7 +212,7 @@ impl Exports {
         if let Some(offered) = self.by_cluster.get_mut(cluster) {
             let removed = offered.remove(service);
             self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.needs_protocol_5()));
-            let size = removed.map_or(0, |offer| offer.export.size());
+            let size = removed.map_or(0, |offer| offer.export.estimated_size());
             if let Some(sum) = self.sizes.get_mut(cluster) {
                 *sum -= size;
             }
@@ -255,7 +255,7 @@ impl<'de> Deserialize<'de> for Exports {
 impl Registry {
     /// The exports of a service that `caller` may call; `None` if there is none.
     #[must_use]
-    pub fn offers_to(&self, caller: &ClusterName, service: &ServiceName) -> Option<ExportsByCluster> {
+    pub fn service_exports_visible_to(&self, caller: &ClusterName, service: &ServiceName) -> Option<ExportsByCluster> {
         let all = self.exports.get(service)?;
         let open = all
             .exporters_denying(caller, self.trust_in(caller))
@@ -265,7 +265,7 @@ impl Registry {
 
     /// All exports that `caller` may call.
     #[must_use]
-    pub fn exports_to(&self, caller: &ClusterName) -> Exports {
+    pub fn exports_visible_to(&self, caller: &ClusterName) -> Exports {
         let (mut open, trust) = (self.exports.clone(), self.trust_in(caller));
         for (service, offers) in self.exports.iter() {
             for cluster in offers.exporters_denying(caller, trust) {
@@ -278,7 +278,7 @@ impl Registry {
     /// Returns the exporters of `service` that can replace `cluster`: they admit each of `callers` that `cluster`
     /// admits.
     #[must_use]
-    pub fn substitutes(
+    pub fn substitute_exporters(
         &self,
         cluster: &ClusterName,
         service: &ServiceName,
@@ -286,7 +286,7 @@ impl Registry {
     ) -> Vec<&ClusterName> {
         let Some(offers) = self.exports.get(service) else { return Vec::new() };
         let admits = |(exporter, offer): (&ClusterName, &RegisteredExport), caller: &ClusterName| {
-            exporter == caller || ExportTo::admits(offer.export.export_to(), caller, self.trust_in(caller))
+            exporter == caller || ExportTo::allows_cluster(offer.export.export_to(), caller, self.trust_in(caller))
         };
         let Some(own) = offers.get(cluster) else { return Vec::new() };
         let open = offers.iter().filter(|(other, offer)| {
@@ -303,7 +303,7 @@ impl Registry {
     /// Whether any export's `export-to` list names `cluster` explicitly.
     pub(super) fn is_named_by_export(&self, cluster: &ClusterName) -> bool {
         let mut all = self.exports.iter().flat_map(|(_, offers)| offers.values());
-        all.any(|offer| ExportTo::admits(offer.export.export_to(), cluster, ClusterTrust::SelfNamed))
+        all.any(|offer| ExportTo::allows_cluster(offer.export.export_to(), cluster, ClusterTrust::SelfNamed))
     }
 
     pub(super) fn set_export(

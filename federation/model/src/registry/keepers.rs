@@ -17,7 +17,7 @@ impl Registry {
     /// cluster's oldest gateway is chosen first.
     #[must_use]
     pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let allowed = self.members().filter(|(_, node)| self.may_keep(&node.cluster));
+        let allowed = self.members().filter(|(_, node)| self.may_keep_root_key(&node.cluster));
         if self.roles().is_some() {
             let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
             let ranked = allowed
@@ -32,7 +32,7 @@ impl Registry {
         voting.into_iter().chain(others).take(ENVELOPES_MAX).collect()
     }
 
-    fn may_keep(&self, cluster: &ClusterName) -> bool {
+    fn may_keep_root_key(&self, cluster: &ClusterName) -> bool {
         let is_decided = self.roles().is_some() || self.trust().and_then(Trust::keepers).is_some();
         !is_decided || self.role_of(cluster) == ClusterRole::Keeper
     }
@@ -57,7 +57,7 @@ impl Registry {
         if self.keeper_clusters().is_empty() {
             named.iter().for_each(|cluster| self.record_role(cluster, Some(ClusterRole::Keeper)));
         }
-        self.record(at, origin, AuditEvent::KeepersSet { clusters: clusters.clone() });
+        self.record_audit_event(at, origin, AuditEvent::KeepersSet { clusters: clusters.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -84,7 +84,7 @@ impl Registry {
         for id in envelopes.0.keys() {
             let node = self.nodes.get(id).filter(|node| node.is_certified());
             let cluster = &node.ok_or(Refusal::NodeUnknown { node: *id })?.cluster;
-            if !self.may_keep(cluster) {
+            if !self.may_keep_root_key(cluster) {
                 return Err(Refusal::NotKeeper { origin: cluster.clone() });
             }
         }

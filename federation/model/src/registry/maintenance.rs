@@ -27,7 +27,7 @@ impl Registry {
 
     /// The evacuated clusters, with the percentage of their calls that goes elsewhere.
     #[must_use]
-    pub fn evacuated(&self) -> &OrdMap<ClusterName, u8> {
+    pub fn evacuated_clusters(&self) -> &OrdMap<ClusterName, u8> {
         &self.evacuated
     }
 
@@ -90,7 +90,7 @@ impl Registry {
         } else {
             self.draining.remove(cluster);
         }
-        self.record(at, origin, AuditEvent::Drained { cluster: cluster.clone(), draining });
+        self.record_audit_event(at, origin, AuditEvent::Drained { cluster: cluster.clone(), draining });
         Ok(Outcome::Changed)
     }
 
@@ -114,7 +114,7 @@ impl Registry {
         } else {
             self.evacuated.remove(cluster);
         }
-        self.record(at, origin, AuditEvent::Evacuated { cluster: cluster.clone(), percent });
+        self.record_audit_event(at, origin, AuditEvent::Evacuated { cluster: cluster.clone(), percent });
         Ok(Outcome::Changed)
     }
 }

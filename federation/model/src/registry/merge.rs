@@ -50,7 +50,7 @@ impl Registry {
     /// Builds the report that a gateway sends before it discards this registry. `committed` is the last revision known
     /// to be committed.
     #[must_use]
-    pub fn report(&self, committed: u64) -> MergeReport {
+    pub fn merge_report(&self, committed: u64) -> MergeReport {
         let replaced = self.forks().iter().rev().map(|fork| fork.signed.takeover.replaces);
         let redeemed =
             self.tokens.iter().flat_map(|(id, token)| token.redemptions.iter().map(|used| (used.node, id.clone())));
@@ -122,7 +122,11 @@ impl Registry {
             CarriedChange::Exporters(scope, clusters) => {
                 self.export_rules.insert(scope.clone(), clusters.clone());
                 self.enforce_rule(scope);
-                self.record(at, origin, AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+                self.record_audit_event(
+                    at,
+                    origin,
+                    AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() },
+                );
             }
             CarriedChange::Revocation(cluster, id) => {
                 if let Some(token) = self.tokens.get_mut(id)
@@ -151,10 +155,10 @@ impl Registry {
                 let node = self.nodes.get_mut(id).ok_or(Refusal::NodeUnknown { node: *id })?;
                 if !node.issued.contains(issued) {
                     node.pending.take_if(|pending| pending.requests.gateway_key == issued.gateway_key);
-                    node.push_issued(issued.clone(), at);
+                    node.record_issued_certificates(issued.clone(), at);
                 }
             }
-            CarriedChange::Address(service, number) => self.vips.adopt(service, *number),
+            CarriedChange::Address(service, number) => self.vips.adopt_assignment(service, *number),
             CarriedChange::Return { node, merged, is_later } => {
                 let NodeRecord { cluster, gateway, .. } =
                     self.nodes.get(node).ok_or(Refusal::NodeUnknown { node: *node })?.clone();
@@ -168,7 +172,7 @@ impl Registry {
                 if *is_later {
                     federation.restored_at = Some(at);
                 }
-                self.record(at, origin, AuditEvent::Returned { cluster, gateway });
+                self.record_audit_event(at, origin, AuditEvent::Returned { cluster, gateway });
             }
         }
         Ok(())

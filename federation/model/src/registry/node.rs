@@ -251,10 +251,10 @@ impl NodeRecord {
     /// Records the certificates that answer the pending requests.
     pub(crate) fn record_certificates(&mut self, pending: PendingCsrs, certificates: NodeCertificates, at: UnixMillis) {
         let Requests { gateway_key, authority_key, .. } = pending.requests;
-        self.push_issued(Issued { gateway_key, authority_key, certificates, at }, at);
+        self.record_issued_certificates(Issued { gateway_key, authority_key, certificates, at }, at);
     }
 
-    pub(super) fn push_issued(&mut self, issued: Issued, now: UnixMillis) {
+    pub(super) fn record_issued_certificates(&mut self, issued: Issued, now: UnixMillis) {
         self.issued.retain(|issued| issued.certificates.not_after > now);
         if self.issued.len() >= ISSUED_MAX {
             self.issued.remove(0);

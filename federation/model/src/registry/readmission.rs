@@ -77,7 +77,7 @@ impl Registry {
             issued.iter().filter(|issued| issued.certificates.not_after <= at).map(|issued| issued.authority_key);
         let retiring = RetiringKey { cluster: cluster.clone(), due: at.saturating_add(GRACE_MAX), is_removed: false };
         self.retiring.extend(expired.map(|key| (key, retiring.clone())));
-        self.record(at, origin, AuditEvent::Readmitted { cluster, gateway });
+        self.record_audit_event(at, origin, AuditEvent::Readmitted { cluster, gateway });
         Ok(Outcome::Changed)
     }
 }

@@ -106,14 +106,18 @@ impl Registry {
                 is_removed: true,
             };
             self.retiring.extend(signers.into_iter().map(|key| (key, retiring.clone())));
-            self.record(at, origin, AuditEvent::GatewayRemoved { cluster: node.cluster, gateway: node.gateway });
+            self.record_audit_event(
+                at,
+                origin,
+                AuditEvent::GatewayRemoved { cluster: node.cluster, gateway: node.gateway },
+            );
             outcome = Outcome::Changed;
         }
         Ok(outcome)
     }
 
     /// Denies the keys whose grace period is over, and all retiring keys of a cluster that has `departed`.
-    pub(super) fn deny_retired(&mut self, departed: Option<&ClusterName>, at: UnixMillis) -> Outcome {
+    pub(super) fn deny_retired_keys(&mut self, departed: Option<&ClusterName>, at: UnixMillis) -> Outcome {
         let is_due = |key: &RetiringKey| key.due <= at || Some(&key.cluster) == departed;
         let before = self.retiring.clone();
         for (key, RetiringKey { cluster, .. }) in before.iter().filter(|(_, key)| is_due(key)) {

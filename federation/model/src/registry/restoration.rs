@@ -104,7 +104,7 @@ impl Registry {
                 federation.trust.reseal(&root.key, &envelopes)?;
             }
         }
-        self.record(at, &cluster, AuditEvent::Restored { node: id, taken_at: restoration.taken_at });
+        self.record_audit_event(at, &cluster, AuditEvent::Restored { node: id, taken_at: restoration.taken_at });
         // Gateways certified after the backup have keys that it does not contain. They renew their certificates first.
         self.signatures = None;
         Ok((self, id))
@@ -117,7 +117,7 @@ impl Registry {
         federation.lineage = Some(lineage);
         federation.restored_at = Some(at);
         self.next_node += NODES_MAX as NodeId;
-        self.vips.reserve_next();
+        self.vips.reserve_next_numbers();
         self.revoke_joins(at, |token| token.credential().is_none());
         self.now = at;
         self.revision += 1;

@@ -39,12 +39,12 @@ impl Registry {
     pub fn role_of(&self, cluster: &ClusterName) -> ClusterRole {
         let recorded = match self.roles() {
             Some(roles) => roles.get(cluster).copied().unwrap_or(ClusterRole::Guest),
-            None if self.can_issue(cluster) => ClusterRole::Keeper,
+            None if self.can_issue_certificates(cluster) => ClusterRole::Keeper,
             None => ClusterRole::Voter,
         };
         match self.trust().and_then(Trust::keepers) {
             Some(named) if named.contains(cluster) => ClusterRole::Keeper,
-            Some(_) => recorded.without_key(),
+            Some(_) => recorded.without_root_key(),
             None => recorded,
         }
     }
@@ -82,7 +82,7 @@ impl Registry {
 
     /// Whether a gateway of `cluster` can decrypt the signing root's key, or may import certificates that an offline
     /// root signed.
-    pub(super) fn can_issue(&self, cluster: &ClusterName) -> bool {
+    pub(super) fn can_issue_certificates(&self, cluster: &ClusterName) -> bool {
         self.trust().is_some_and(|trust| match &trust.issuer().custody {
             Custody::Sealed { envelopes } => {
                 envelopes.0.keys().any(|keeper| self.nodes.get(keeper).is_some_and(|node| node.cluster == *cluster))
@@ -182,9 +182,13 @@ impl Registry {
         if !self.role_of(origin).may_vote() {
             return Err(Refusal::NotAdministrator { origin: origin.clone() });
         }
-        let role = if self.keeper_clusters().len() < KEEPERS_DEFAULT { promised } else { promised.without_key() };
+        let role = if self.keeper_clusters().len() < KEEPERS_DEFAULT { promised } else { promised.without_root_key() };
         self.record_role(cluster, Some(role));
-        self.record(at, origin, AuditEvent::RoleSet { cluster: cluster.clone(), role: self.role_of(cluster) });
+        self.record_audit_event(
+            at,
+            origin,
+            AuditEvent::RoleSet { cluster: cluster.clone(), role: self.role_of(cluster) },
+        );
         Ok(Outcome::Changed)
     }
 
@@ -214,7 +218,7 @@ impl Registry {
         {
             federation.trust.add_keeper(cluster);
         }
-        self.record(at, origin, AuditEvent::RoleSet { cluster: cluster.clone(), role });
+        self.record_audit_event(at, origin, AuditEvent::RoleSet { cluster: cluster.clone(), role });
         Ok(Outcome::Changed)
     }
 

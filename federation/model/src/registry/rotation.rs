@@ -30,7 +30,7 @@ impl Registry {
     }
 
     /// Applies a command that reseals or rotates a root.
-    pub(super) fn change_trust(
+    pub(super) fn apply_root_command(
         &mut self,
         origin: &ClusterName,
         command: &Command,
@@ -39,7 +39,7 @@ impl Registry {
         match command {
             Command::Reseal { root, envelopes } => self.check_reseal(origin, root, envelopes)?,
             Command::Acknowledge { node, .. } => {
-                self.own_node(origin, *node)?;
+                self.owned_node_mut(origin, *node)?;
             }
             _ => self.check_administrator(origin)?,
         }
@@ -67,14 +67,14 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         if let Some(event) = event {
-            self.record(at, origin, event);
+            self.record_audit_event(at, origin, event);
         }
         Ok(Outcome::Changed)
     }
 
     /// Lets the rotation proceed without the guest gateways `ids`. Voters cannot be skipped: a voter without a valid
     /// certificate would be missing from the quorum that must readmit it.
-    pub(super) fn skip_guests(
+    pub(super) fn skip_guests_in_rotation(
         &mut self,
         origin: &ClusterName,
         root: &Digest,
@@ -91,7 +91,7 @@ impl Registry {
         if !self.federation_mut().ok_or(Refusal::NotFounded)?.trust.skip_gateways(root, ids, succession)? {
             return Ok(Outcome::Unchanged);
         }
-        self.record(at, origin, AuditEvent::GuestsSkipped { clusters });
+        self.record_audit_event(at, origin, AuditEvent::GuestsSkipped { clusters });
         Ok(Outcome::Changed)
     }
 

@@ -52,7 +52,7 @@ impl Registry {
             return Outcome::Unchanged;
         }
         self.signatures = Some(OrdMap::new());
-        self.record(at, origin, AuditEvent::SignaturesRequired);
+        self.record_audit_event(at, origin, AuditEvent::SignaturesRequired);
         Outcome::Changed
     }
 
@@ -60,7 +60,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`Refusal::NotSigned`].
-    pub fn expects_signature(&self, entry: &RegistryEntry) -> Result<(), Refusal> {
+    pub fn check_signer_and_replay(&self, entry: &RegistryEntry) -> Result<(), Refusal> {
         self.check_signature(entry).map(drop)
     }
 
@@ -80,7 +80,7 @@ impl Registry {
         noted.map(Some).ok_or_else(|| Refusal::NotSigned { origin: entry.origin.clone() })
     }
 
-    pub(super) fn note_signature(&mut self, node: NodeId, accepted: ReplayWindow) {
+    pub(super) fn record_replay_window(&mut self, node: NodeId, accepted: ReplayWindow) {
         let Some(all) = &mut self.signatures else { return };
         // Prune only when full, so that an unfenced cluster still has its replay windows.
         if all.len() >= NODES_MAX && !all.contains_key(&node) {

@@ -117,7 +117,7 @@ impl Registry {
     ///
     /// # Errors
     /// If the gateway is not a member, or its cluster not a keeper.
-    pub fn takeover_by(&self, node: NodeId, lineage: Lineage) -> Result<Takeover, Refusal> {
+    pub fn prepare_takeover(&self, node: NodeId, lineage: Lineage) -> Result<Takeover, Refusal> {
         let federation = self.federation().ok_or(Refusal::NotFounded)?;
         let cluster = self.nodes.get(&node).ok_or(Refusal::NodeUnknown { node })?.cluster.clone();
         if self.role_of(&cluster) != ClusterRole::Keeper {
@@ -131,10 +131,10 @@ impl Registry {
     /// the last entries may have been committed without that gateway's knowledge.
     ///
     /// # Errors
-    /// As [`takeover_by`](Self::takeover_by).
+    /// As [`prepare_takeover`](Self::prepare_takeover).
     pub fn into_taken_over(mut self, signed: SignedTakeover, now: UnixMillis) -> Result<Self, Refusal> {
         let Takeover { cluster, node, lineage, .. } =
-            self.takeover_by(signed.takeover.node, signed.takeover.lineage)?;
+            self.prepare_takeover(signed.takeover.node, signed.takeover.lineage)?;
         // Keep the timestamp after the previous takeover's, even with clock skew: sidecars order registries by this
         // time.
         let (at, revision) = (now.max(UnixMillis(self.now.0 + 1)), signed.takeover.revision);
@@ -145,7 +145,7 @@ impl Registry {
         federation.administrators.insert(cluster.clone());
         federation.forks.drain(..federation.forks.len().saturating_sub(FORKS_MAX - 1));
         federation.forks.push(fork);
-        self.record(at, &cluster, AuditEvent::TakenOver { node, revision });
+        self.record_audit_event(at, &cluster, AuditEvent::TakenOver { node, revision });
         Ok(self)
     }
 
@@ -155,7 +155,7 @@ impl Registry {
     /// # Errors
     /// The [`TakeoverRejection`].
     pub fn check_takeovers<'a>(&self, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, TakeoverRejection> {
-        self.follow_chain(takeovers, None)
+        self.follow_takeover_chain(takeovers, None)
     }
 
     /// Like [`check_takeovers`](Self::check_takeovers), for a guest that cannot reach a quorum. Allows for changes of
@@ -168,10 +168,10 @@ impl Registry {
         takeovers: &'a [Takeover],
         successors: &[Digest],
     ) -> Result<&'a ClusterName, TakeoverRejection> {
-        self.follow_chain(takeovers, Some(successors))
+        self.follow_takeover_chain(takeovers, Some(successors))
     }
 
-    fn follow_chain<'a>(
+    fn follow_takeover_chain<'a>(
         &self,
         takeovers: &'a [Takeover],
         successors: Option<&[Digest]>,

@@ -75,7 +75,7 @@ impl Command {
 
 impl Invitation {
     /// Returns the terms of a new cluster that joins with this invitation.
-    pub(super) fn terms(&self) -> MembershipTerms {
+    pub(super) fn membership_terms(&self) -> MembershipTerms {
         let region = self.region.clone().filter(|_| self.binds_region);
         MembershipTerms { region, may_be_off: self.may_be_off, is_named: self.cluster.is_some() }
     }
@@ -129,12 +129,12 @@ impl Registry {
         }
     }
 
-    /// Removes the terms of `gone` and of clusters that left earlier. A cluster keeps its terms while it has a
+    /// Removes the terms of `departed_cluster` and of clusters that left earlier. A cluster keeps its terms while it has a
     /// credential with which to rejoin.
-    pub(super) fn forget_terms(&mut self, gone: &ClusterName) {
+    pub(super) fn forget_terms(&mut self, departed_cluster: &ClusterName) {
         let Some(mut all) = self.terms().cloned() else { return };
         all.retain(|cluster, _| {
-            (cluster != gone && (self.is_member(cluster) || self.was_fenced(cluster)))
+            (cluster != departed_cluster && (self.is_member(cluster) || self.was_fenced(cluster)))
                 || !self.credentials_of(cluster).is_empty()
         });
         if let Some(federation) = self.federation_mut() {
@@ -160,7 +160,7 @@ impl Registry {
         }
         self.enable_terms();
         self.record_terms(cluster, changed(self.terms_of(cluster)));
-        self.record(at, origin, AuditEvent::TermsSet { cluster: cluster.clone(), change: change.clone() });
+        self.record_audit_event(at, origin, AuditEvent::TermsSet { cluster: cluster.clone(), change: change.clone() });
         Ok(Outcome::Changed)
     }
 }

@@ -96,7 +96,7 @@ impl ClusterRole {
 
     /// The role that remains when the root's key is taken away.
     #[must_use]
-    pub fn without_key(self) -> Self {
+    pub fn without_root_key(self) -> Self {
         if self == Self::Keeper { Self::Voter } else { self }
     }
 }

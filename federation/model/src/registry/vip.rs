@@ -210,7 +210,7 @@ impl VipTable {
             self.retired.remove(service);
             return None;
         }
-        let known = self.highest();
+        let known = self.highest_number();
         let suitable = self.free.range(VipNumber(least)..).next().copied();
         let number = if let Some(number) = suitable {
             self.free.remove(&number)
@@ -230,7 +230,7 @@ impl VipTable {
     }
 
     /// The highest number that was ever assigned.
-    fn highest(&self) -> u32 {
+    fn highest_number(&self) -> u32 {
         u32::try_from(self.assigned.len() + self.free.len()).unwrap_or(u32::MAX)
     }
 

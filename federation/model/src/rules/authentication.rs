@@ -163,7 +163,7 @@ impl<'de> Deserialize<'de> for JwtClaim {
 struct AnyClaim;
 
 impl AnyClaim {
-    fn text<E>(text: impl ToString) -> Result<JwtClaim, E> {
+    fn text_claim<E>(text: impl ToString) -> Result<JwtClaim, E> {
         Ok(JwtClaim::Texts(vec![text.to_string()]))
     }
 }
@@ -176,23 +176,23 @@ impl<'de> Visitor<'de> for AnyClaim {
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<JwtClaim, E> {
-        Self::text(value)
+        Self::text_claim(value)
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<JwtClaim, E> {
-        Self::text(value)
+        Self::text_claim(value)
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<JwtClaim, E> {
-        Self::text(value)
+        Self::text_claim(value)
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<JwtClaim, E> {
-        Self::text(value)
+        Self::text_claim(value)
     }
 
     fn visit_str<E>(self, value: &str) -> Result<JwtClaim, E> {
-        Self::text(value)
+        Self::text_claim(value)
     }
 
     fn visit_unit<E>(self) -> Result<JwtClaim, E> {

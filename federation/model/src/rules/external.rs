@@ -70,7 +70,9 @@ pub type HostsByNamespace = BTreeMap<Label, ExternalHosts>;
 
 /// Returns the hosts that all clients may call, and the hosts for each namespace that has entries of its own.
 #[must_use]
-pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (ExternalHosts, HostsByNamespace) {
+pub fn hosts_by_client_namespace(
+    entries: &OrdMap<NamespacedName, Arc<ExternalHost>>,
+) -> (ExternalHosts, HostsByNamespace) {
     let mut layers: BTreeMap<(Option<&Label>, HostPrecedence), Vec<Arc<ExternalHost>>> = BTreeMap::new();
     for (NamespacedName { namespace: own, .. }, entry) in entries {
         let rank = if is_root(own) { HostPrecedence::Root } else { HostPrecedence::Trusted };
@@ -303,7 +305,7 @@ mod tests {
             let named = entries
                 .iter()
                 .map(|(name, entry)| (NamespacedName::try_from((*name).to_owned()).expect("valid"), entry.clone()));
-            let (for_all, by_namespace) = by_client(&named.collect());
+            let (for_all, by_namespace) = hosts_by_client_namespace(&named.collect());
             let hosts = by_namespace.get(&client.parse::<Label>().expect("valid")).unwrap_or(&for_all);
             match hosts.permits("api.example.com", 80) {
                 Permission::Granted(port, _) => port.target,

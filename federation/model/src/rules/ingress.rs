@@ -73,7 +73,7 @@ pub struct IngressService {
     pub addresses: Vec<String>,
     /// Whether the Service is reached at node addresses (`NodePort`).
     pub is_node_port: bool,
-    /// The [claims](IngressListener::claim) of the listeners behind the Service, as last recorded by the gateways'
+    /// The [claims](IngressListener::claim_key) of the listeners behind the Service, as last recorded by the gateways'
     /// leader.
     #[serde(default)]
     pub claims: BTreeSet<String>,
@@ -215,7 +215,7 @@ impl IngressListener {
     /// Returns the listener's claim to its host and port for `namespace`, such as `shop/www.example.com/443/Https`.
     /// `None` if it is not served.
     #[must_use]
-    pub fn claim(&self, namespace: &Label) -> Option<String> {
+    pub fn claim_key(&self, namespace: &Label) -> Option<String> {
         Some(format!("{}{}/{:?}", self.claim_prefix(namespace), self.port, self.protocol.as_ref().ok()?))
     }
 

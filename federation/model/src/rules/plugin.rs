@@ -110,7 +110,7 @@ impl Plugin {
 
     /// Returns the sort key that determines the order in which plug-ins run.
     #[must_use]
-    pub fn rank<'a>(&self, name: &'a NamespacedName) -> (PluginPhase, Reverse<i32>, &'a NamespacedName) {
+    pub fn sort_key<'a>(&self, name: &'a NamespacedName) -> (PluginPhase, Reverse<i32>, &'a NamespacedName) {
         (self.phase, Reverse(self.priority), name)
     }
 }

@@ -68,7 +68,7 @@ pub struct ExportTo(pub BTreeSet<ClusterPattern>);
 impl ExportTo {
     /// Whether the remote `cluster` may call an export with this `list`. Without a list, all trusted clusters may.
     #[must_use]
-    pub fn admits(list: Option<&Self>, cluster: &ClusterName, trust: ClusterTrust) -> bool {
+    pub fn allows_cluster(list: Option<&Self>, cluster: &ClusterName, trust: ClusterTrust) -> bool {
         let matches = |ClusterPattern(text): &ClusterPattern| match text.strip_suffix('*') {
             Some(prefix) => trust.accepts_prefix(cluster, prefix),
             None => text == cluster.as_str(),
@@ -77,7 +77,7 @@ impl ExportTo {
     }
 
     /// The approximate serialized size, in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(super) fn estimated_size(&self) -> usize {
         self.0.iter().map(|pattern| pattern.0.len() + 3).sum()
     }
 }

@@ -163,7 +163,7 @@ impl ServiceSettings {
         let texts = self.labels.iter().chain(&self.annotations).map(|(key, value)| key.len() + value.len() + 6);
         let names = self.instances.iter().map(|name| name.as_str().len() + 3);
         100 + 80 * self.other_ports.len()
-            + texts.chain(names).chain(self.export_to.as_deref().map(ExportTo::size)).sum::<usize>()
+            + texts.chain(names).chain(self.export_to.as_deref().map(ExportTo::estimated_size)).sum::<usize>()
     }
 
     /// Whether any setting requires protocol version 5.

@@ -73,7 +73,7 @@ impl ViewSources {
     pub(super) fn build_with(&self, generation: u64, routes: &ByService) -> View {
         let registry = &self.registry;
         let clusters = self.remote_clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
-        let (outside, by_namespace) = external::by_client(&self.catalog.outside);
+        let (outside, by_namespace) = external::hosts_by_client_namespace(&self.catalog.outside);
         let mut view = View {
             generation,
             roots: registry.root_certificates().into(),
@@ -108,7 +108,7 @@ impl ViewSources {
     }
 
     pub(super) fn is_evacuated(&self) -> bool {
-        self.registry.evacuated().get(&self.site.cluster) == Some(&100)
+        self.registry.evacuated_clusters().get(&self.site.cluster) == Some(&100)
     }
 
     pub(super) fn ingress_routes(&self) -> RouteTable {
@@ -210,8 +210,8 @@ impl ViewSources {
             has_brownout_failover: self.has_brownout_failover
                 && !exported.chain(settings).any(|one| one.disables_brownout_failover()),
             named_clusters,
-            contested_ports: offers.map(|offers| contested_ports(offers, &ports)).unwrap_or_default(),
-            steering: offers.and_then(|offers| self.steering(name, offers, fails_over)),
+            contested_ports: offers.map(|offers| protocol_conflict_ports(offers, &ports)).unwrap_or_default(),
+            steering: offers.and_then(|offers| self.build_steering(name, offers, fails_over)),
             cluster_ips: local.map(|local| local.cluster_ips.clone()).unwrap_or_default().into(),
             federated: offers.is_some(),
             exported_here: local.is_some_and(|local| local.exported),
@@ -221,7 +221,7 @@ impl ViewSources {
             remotes,
             traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),
             routes: routes.routes_for(name, &ports, None),
-            consumer_routes: routes.by_namespace(name, &ports).into(),
+            consumer_routes: routes.routes_by_namespace(name, &ports).into(),
             ports,
             headless,
             aliased_instances: aliased.unwrap_or_default(),
@@ -246,7 +246,7 @@ impl ViewSources {
     /// Returns the exports of a service that the local cluster may call, including its own export if a drain has
     /// withdrawn that from the registry.
     fn callable_exports(&self, name: &ServiceName) -> Option<ExportsByCluster> {
-        let (offers, own) = (self.registry.offers_to(&self.site.cluster, name), &self.site.cluster);
+        let (offers, own) = (self.registry.service_exports_visible_to(&self.site.cluster, name), &self.site.cluster);
         match self.catalog.drained_export(own, &self.registry, name) {
             Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
             None => offers,
@@ -257,12 +257,12 @@ impl ViewSources {
     pub(super) fn is_unimported(&self, name: &ServiceName) -> bool {
         let lacks_namespace = |imports: &Imports| !imports.namespaces.contains_key(&name.namespace);
         self.catalog.imports.as_ref().is_some_and(lacks_namespace)
-            && self.registry.offers_to(&self.site.cluster, name).is_some()
+            && self.registry.service_exports_visible_to(&self.site.cluster, name).is_some()
             && !self.catalog.services.contains_key(name)
     }
 
-    fn steering(&self, name: &ServiceName, offers: &ExportsByCluster, fails_over: bool) -> Option<Arc<Steering>> {
-        let steering = Steering::of(&self.registry, name, offers, &self.site.cluster)?;
+    fn build_steering(&self, name: &ServiceName, offers: &ExportsByCluster, fails_over: bool) -> Option<Arc<Steering>> {
+        let steering = Steering::for_service(&self.registry, name, offers, &self.site.cluster)?;
         let siblings = || self.registry.members().filter(|(_, node)| node.cluster == self.site.cluster).count();
         Some(Arc::new(Steering { gateway_count: if fails_over { siblings() } else { 0 }, ..steering }))
     }
@@ -391,16 +391,16 @@ impl ViewSources {
 /// The union, by number, of the ports of all exports and of the local service, so that local calls do not depend on
 /// other clusters' exports. The oldest export decides a port's name and protocol. A local port keeps its own protocol,
 /// however, because the protection of local instances depends on it.
-fn merge_ports(offers: &ExportsByCluster, own: &[ServicePort]) -> Vec<ServicePort> {
-    let find_own = |port: &ServicePort| own.iter().find(|own| own.port == port.port);
+fn merge_ports(offers: &ExportsByCluster, local_ports: &[ServicePort]) -> Vec<ServicePort> {
+    let find_own = |port: &ServicePort| local_ports.iter().find(|own| own.port == port.port);
     let mut ports: BTreeMap<u16, &ServicePort> = BTreeMap::new();
     for port in offers.oldest_first().into_iter().flat_map(|(_, offer)| &offer.export.ports) {
         ports.entry(port.port).or_insert(port);
     }
     let others = ports.values().filter(|port| find_own(port).is_none()).map(|port| port.port);
-    let surplus: Vec<u16> = others.skip(PORTS_PER_SERVICE_MAX.saturating_sub(own.len())).collect();
+    let surplus: Vec<u16> = others.skip(PORTS_PER_SERVICE_MAX.saturating_sub(local_ports.len())).collect();
     ports.retain(|port, _| !surplus.contains(port));
-    for port in own {
+    for port in local_ports {
         ports.entry(port.port).or_insert(port);
     }
     let protocol = |port: &ServicePort| find_own(port).unwrap_or(port).protocol;
@@ -408,7 +408,7 @@ fn merge_ports(offers: &ExportsByCluster, own: &[ServicePort]) -> Vec<ServicePor
 }
 
 /// Returns the ports that are TCP or undeclared in the merged `ports`, but that some cluster exports as HTTP.
-fn contested_ports(offers: &ExportsByCluster, ports: &[ServicePort]) -> Vec<u16> {
+fn protocol_conflict_ports(offers: &ExportsByCluster, ports: &[ServicePort]) -> Vec<u16> {
     let exported = || offers.values().flat_map(|offer| &offer.export.ports);
     let opaque = ports.iter().filter(|port| !port.protocol.is_http()).map(|port| port.port);
     opaque.filter(|port| exported().any(|other| other.port == *port && other.protocol.is_http())).collect()

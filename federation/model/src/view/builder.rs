@@ -46,7 +46,7 @@ impl Builder {
     }
 
     /// Returns the view of `sources`, or `None` if it equals the last one.
-    pub fn next(&mut self, sources: ViewSources) -> Option<Arc<View>> {
+    pub fn build_if_changed(&mut self, sources: ViewSources) -> Option<Arc<View>> {
         self.routes.apply_changes(&self.sources.catalog.routes, &sources.catalog.routes);
         let next =
             SourcesChange { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
@@ -92,7 +92,7 @@ impl<'a> SourcesChange<'a> {
             next.ingress_ports = super::ingress::ingress_ports(now);
         }
         if !self.before.catalog.outside.ptr_eq(&self.now.catalog.outside) {
-            let (outside, by_namespace) = external::by_client(&self.now.catalog.outside);
+            let (outside, by_namespace) = external::hosts_by_client_namespace(&self.now.catalog.outside);
             (next.outside, next.outside_by_namespace) = (outside, Arc::new(by_namespace));
         }
         if !self.before.catalog.egress.ptr_eq(&self.now.catalog.egress) {
@@ -232,7 +232,7 @@ impl<'a> SourcesChange<'a> {
     /// Adds the services affected by a change of evacuations, trust, drains, export rules or gateways.
     fn touched_by_steering(&self, touched: &mut Touched<'a>) {
         let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
-        for cluster in before.evacuated().diff(now.evacuated()).map(key) {
+        for cluster in before.evacuated_clusters().diff(now.evacuated_clusters()).map(key) {
             touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
         }
         if before.trust_in(own) != now.trust_in(own) {

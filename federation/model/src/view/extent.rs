@@ -81,7 +81,13 @@ impl NamedCluster {
     /// Creates the entry for `cluster`'s export of `service`.
     #[must_use]
     pub fn new(service: &ServiceName, cluster: ClusterName, is_local: bool, vip: Option<IpAddr>) -> Self {
-        Self { id: AliasId::of(service, Some(&cluster)), cluster, is_local, vip, service: DerivedService::default() }
+        Self {
+            id: AliasId::for_service(service, Some(&cluster)),
+            cluster,
+            is_local,
+            vip,
+            service: DerivedService::default(),
+        }
     }
 
     /// Returns the [`Extent`] of calls to the per-cluster name: only this cluster's instances.
@@ -158,7 +164,7 @@ impl Service {
                 Some(named) => named.service.get_or_build(|| self.for_exporter(extent, Some(named))),
                 None => Arc::new(self.for_exporter(extent, None)),
             },
-            Extent::Diverted => self.diverted.get_or_build(|| self.for_diverted()),
+            Extent::Diverted => self.diverted.get_or_build(|| self.for_diverted_connections()),
         }
     }
 
@@ -199,7 +205,7 @@ impl Service {
     /// Returns the service for ClusterIP calls that Kubernetes sent to a gateway. Kubernetes spreads connections evenly
     /// over the ready pods and the gateways, and the pods' connections count towards the local cluster's share. Routes
     /// are dropped, because they do not apply to those connections either.
-    fn for_diverted(&self) -> Self {
+    fn for_diverted_connections(&self) -> Self {
         let pods = self.endpoints.iter().filter(|own| own.accepts_traffic() && !self.is_terminating).count();
         let steering = self.steering.as_ref().filter(|_| self.calls_may_leave_cluster());
         Self {

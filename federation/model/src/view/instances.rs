@@ -52,7 +52,7 @@ impl ViewSources {
         }
         let own = local.filter(|local| local.exported || offers.is_none());
         let mut all: InstancesByCluster =
-            own.map(|local| (self.site.cluster.clone(), local.instances(endpoints))).into_iter().collect();
+            own.map(|local| (self.site.cluster.clone(), local.named_instances(endpoints))).into_iter().collect();
         let mut aliased = Vec::new();
         for (cluster, offer) in offers.into_iter().flat_map(ExportsByCluster::iter) {
             let Some(remote) = clusters.get(cluster) else { continue };
@@ -77,9 +77,9 @@ impl ViewSources {
         // Without Kubernetes, only host names listed in the registry's export get an address. If the list is not full,
         // a missing name is expected to be added soon. The exception is a name derived from an address, if the list has
         // no such names: Kubernetes omits these pods.
-        let is_named = || match export.instances().count() {
-            EXPORTED_INSTANCES_MAX.. => export.instances().any(|named| named == hostname),
-            _ => export.instances().any(|named| is_dashed_address(named) || !is_dashed_address(hostname)),
+        let is_named = || match export.instance_hostnames().count() {
+            EXPORTED_INSTANCES_MAX.. => export.instance_hostnames().any(|named| named == hostname),
+            _ => export.instance_hostnames().any(|named| is_dashed_address(named) || !is_dashed_address(hostname)),
         };
         !self.has_flat_network && (self.catalog.imports.is_some() || (self.vip_range.is_some() && is_named()))
     }

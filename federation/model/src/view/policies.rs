@@ -80,7 +80,7 @@ impl View {
     pub fn plugins_for<'a>(&'a self, target: PolicyTarget<'a>) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
         let about = self.plugins.iter().filter(|(_, object)| self.selects(&object.selects, target));
         let mut plugins: Vec<_> = about.map(|(name, object)| (name, &object.plugin)).collect();
-        plugins.sort_by_key(|(name, plugin)| plugin.rank(name));
+        plugins.sort_by_key(|(name, plugin)| plugin.sort_key(name));
         plugins
     }
 

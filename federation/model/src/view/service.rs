@@ -264,7 +264,7 @@ impl Service {
 
     /// The sidecars of the healthy local instances, grouped by the `known` variants. Empty if there are too many to
     /// list.
-    pub(super) fn own_sidecars(&self, known: &Variants) -> SidecarGroups {
+    pub(super) fn local_sidecar_groups(&self, known: &Variants) -> SidecarGroups {
         let variant_of = |endpoint: &Endpoint| {
             let labels = endpoint.labels.as_deref()?;
             known.iter().any(|variant| variant.labels == *labels).then(|| VariantId::of(labels))

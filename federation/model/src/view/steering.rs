@@ -35,15 +35,18 @@ pub struct Steering {
 
 impl Steering {
     /// Returns the steering of a service for callers in `own`, or `None` if no share, priority or evacuation applies.
-    pub(super) fn of(
+    pub(super) fn for_service(
         registry: &Registry,
         service: &ServiceName,
         offers: &ExportsByCluster,
         own: &ClusterName,
     ) -> Option<Self> {
         let standings = offers.iter().map(|(cluster, offer)| {
-            let percent = registry.evacuated().get(cluster).copied().unwrap_or(0);
-            (cluster, ClusterSteering { claim: offer.export.claim(), evacuated_permille: u32::from(percent) * 10 })
+            let percent = registry.evacuated_clusters().get(cluster).copied().unwrap_or(0);
+            (
+                cluster,
+                ClusterSteering { claim: offer.export.traffic_claim(), evacuated_permille: u32::from(percent) * 10 },
+            )
         });
         let stated = standings.filter(|(_, standing)| offers.len() > 1 && *standing != ClusterSteering::default());
         let mut others: BTreeMap<_, _> = stated.map(|(cluster, standing)| (cluster.clone(), standing)).collect();

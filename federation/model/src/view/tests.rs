@@ -408,7 +408,7 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
     let [_, replica] = check(&mut world, "shop/db-read", "/replica", false);
     let mut builder = Builder::new(world.sources());
     let mut states = |world: &World| {
-        builder.next(world.sources());
+        builder.build_if_changed(world.sources());
         let state = |one: &Endpoint| {
             if one.is_healthy_on(9080) {
                 "healthy"
@@ -470,6 +470,6 @@ fn export_lists_a_second_service_account_behind_many_instances_of_the_first() {
         Endpoint { workload, sidecar_port: Some(15006), ..endpoint(host) }
     };
     let service = LocalService { endpoints: (1..=100).map(instance).collect(), ..LocalService::default() };
-    let identities: Vec<String> = service.export().identities.iter().map(ToString::to_string).collect();
+    let identities: Vec<String> = service.to_export().identities.iter().map(ToString::to_string).collect();
     assert_eq!(identities, ["shop/canary", "shop/reviews"]);
 }

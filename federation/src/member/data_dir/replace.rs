@@ -37,7 +37,7 @@ impl DataDir {
     ///
     /// # Errors
     /// [`DataDirError::Io`].
-    pub fn next_membership(&self) -> Result<Self, DataDirError> {
+    pub fn open_next_membership(&self) -> Result<Self, DataDirError> {
         Self::open(&self.path.join(NEXT_MEMBERSHIP_DIR))
     }
 

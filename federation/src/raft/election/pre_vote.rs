@@ -71,7 +71,7 @@ impl Election {
             term,
             leader,
             index,
-            lineage: self.lineage.local_mark(),
+            lineage: self.lineage.local_lineage_mark(),
             clock_ms: Some(self.clocks.local_time().0),
         }
     }
@@ -86,15 +86,17 @@ impl Election {
         let address = peer.0.as_ref()?;
         let mut client = ElectionClient::new(self.dialer.channel(address));
         let asked = Instant::now();
-        let answer =
-            timeout(self.pace.timing().heartbeat, client.canvass(Request::new(self.pre_vote_request(own, last))))
-                .await
-                .ok()?;
+        let answer = timeout(
+            self.pace.effective_timing().heartbeat,
+            client.canvass(Request::new(self.pre_vote_request(own, last))),
+        )
+        .await
+        .ok()?;
         match answer {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
                 // Measure the round trip on pre-votes, because AppendEntries latency includes disk writes.
-                self.dialer.link(address).record(asked.elapsed());
+                self.dialer.link(address).record_round_trip(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
                     self.record_distance(voter, Duration::from_micros(micros));

@@ -80,7 +80,7 @@ impl Election {
 
     /// Whether this replica has been without a leader for long enough to vote for another.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.last_heard().elapsed() >= self.pace.timing().election_min
+        self.last_heard().elapsed() >= self.pace.effective_timing().election_min
     }
 
     pub(super) async fn last_entry(&self) -> Option<LogId> {
@@ -89,7 +89,7 @@ impl Election {
 
     /// Enables or suspends heartbeats. A suspended leader also accepts no writes and sends no entries, which would act
     /// as heartbeats.
-    pub(super) fn set_heartbeats(&self, sends_heartbeats: bool) {
+    pub(super) fn set_heartbeats_enabled(&self, sends_heartbeats: bool) {
         if sends_heartbeats && self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
@@ -100,7 +100,7 @@ impl Election {
     /// Sends heartbeats while this replica leads, unless they are suspended.
     pub(super) async fn send_heartbeats(&self) {
         loop {
-            tokio::time::sleep(heartbeat_interval(self.pace.configured())).await;
+            tokio::time::sleep(heartbeat_interval(self.pace.configured_timing())).await;
             let leads = self.raft.metrics().borrow().state.is_leader();
             if leads && !self.suspension.is_set() {
                 // Fails only when the replica has stopped, which its status reports.

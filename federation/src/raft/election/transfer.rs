@@ -51,7 +51,7 @@ impl<'a> HandingOver<'a> {
 impl Drop for HandingOver<'_> {
     fn drop(&mut self) {
         self.0.shared.handing_over.store(false, Ordering::Relaxed);
-        self.0.set_heartbeats(true);
+        self.0.set_heartbeats_enabled(true);
     }
 }
 
@@ -61,7 +61,7 @@ impl Election {
         let distances = self.shared.distances.lock();
         let in_step = |voter: &NodeId| {
             let matched = metrics.replication.as_ref()?.get(voter)?.as_ref()?;
-            let lately = self.clocks.since_last_contact(*voter)? <= self.pace.timing().election_min;
+            let lately = self.clocks.since_last_contact(*voter)? <= self.pace.effective_timing().election_min;
             (lately && Some(matched.index) >= metrics.last_log_index).then_some(*voter)
         };
         let others = voters.iter().filter(|voter| **voter != own).filter_map(in_step);
@@ -106,7 +106,7 @@ impl Election {
         }
         let _handing_over = HandingOver::begin(self).ok_or(NotHandedOver::UnderWay)?;
         self.writer.close(true);
-        let chosen = timeout(self.pace.timing().heartbeat, async {
+        let chosen = timeout(self.pace.effective_timing().heartbeat, async {
             loop {
                 if let Some(successor) = choose(&self.transfer_candidates(own, &voters)) {
                     return successor;
@@ -115,10 +115,10 @@ impl Election {
             }
         });
         let successor = chosen.await.map_err(|_| NotHandedOver::NoSuccessor)?;
-        self.set_heartbeats(false);
+        self.set_heartbeats_enabled(false);
         // Wait for the leader lease, during which the library's voters refuse other candidates.
-        tokio::time::sleep(leader_lease(self.pace.configured()) + LOOK_INTERVAL).await;
-        let elected = timeout(self.pace.timing().heartbeat * 3, self.have_stand(own, successor)).await;
+        tokio::time::sleep(leader_lease(self.pace.configured_timing()) + LOOK_INTERVAL).await;
+        let elected = timeout(self.pace.effective_timing().heartbeat * 3, self.have_stand(own, successor)).await;
         elected.unwrap_or(Err(NotHandedOver::NotElected)).map(|()| successor)
     }
 

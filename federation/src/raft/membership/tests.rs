@@ -197,7 +197,7 @@ fn next_step_without_roles(
     let registry: Registry = serde_json::from_value(stored).expect("a registry");
     let protocols = Protocols::new(watch::channel(Arc::default()).1, Default::default());
     members.keys().for_each(|id| protocols.record_range(*id, Spoken::supported()));
-    next_step(&members, &VoterEligibility::of(&registry, &view, &protocols, 5), &view)
+    next_step(&members, &VoterEligibility::from_registry(&registry, &view, &protocols, 5), &view)
 }
 
 #[test]

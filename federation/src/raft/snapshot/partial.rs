@@ -182,7 +182,7 @@ mod tests {
             let answer = (fate != Some(false)).then(|| take(receiving, &head, piece.start, data).expect("taken"));
             match (answer, fate) {
                 (Some(ChunkOutcome::Whole(whole)), _) => return (whole.verify_digest().ok(), sent),
-                (Some(ChunkOutcome::Next(next)), None) => transfer.go_on(next).expect("goes on"),
+                (Some(ChunkOutcome::Next(next)), None) => transfer.resume_at(next).expect("goes on"),
                 (Some(ChunkOutcome::Installed), _) => return (None, sent),
                 _ if transfer.record_failure().is_err() => transfer = Transfer::new(head.len),
                 _ => {}
@@ -210,7 +210,7 @@ mod tests {
         let mut pieces = 0;
         let whole = loop {
             let mut transfer = Transfer::new(head.len);
-            transfer.go_on(next(&mut receiving, &head, 0, &[])).expect("resumes");
+            transfer.resume_at(next(&mut receiving, &head, 0, &[])).expect("resumes");
             let piece = transfer.next_range();
             pieces += 1;
             let taken = take(&mut receiving, &head, piece.start, &snapshot[piece.start as usize..piece.end as usize]);

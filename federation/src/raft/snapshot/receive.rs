@@ -118,7 +118,9 @@ fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
              {announced}. It starts over"
         ))
     })?;
-    let image = encoded.read().map_err(|error| Status::failed_precondition(format!("cannot read the snapshot: {error}")))?;
+    let image = encoded
+        .decode_image()
+        .map_err(|error| Status::failed_precondition(format!("cannot read the snapshot: {error}")))?;
     if image.meta != head.meta {
         return Err(Status::invalid_argument("the snapshot's last log entry differs from the announced one"));
     }

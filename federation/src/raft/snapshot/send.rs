@@ -53,7 +53,7 @@ impl Transfer {
     }
 
     /// Records that the receiver expects offset `next`.
-    pub(crate) fn go_on(&mut self, next: u64) -> Result<(), TransferAborted> {
+    pub(crate) fn resume_at(&mut self, next: u64) -> Result<(), TransferAborted> {
         if next > self.len {
             return Err(TransferAborted::OffsetPastEnd { next, len: self.len });
         }
@@ -63,16 +63,16 @@ impl Transfer {
             return Ok(());
         }
         // The response to a probe never counts as a setback: the failure before it already did.
-        if asked { Ok(()) } else { self.set_back() }
+        if asked { Ok(()) } else { self.record_setback() }
     }
 
     /// Records a missing or unusable response. The next message probes for the offset.
     pub(crate) fn record_failure(&mut self) -> Result<(), TransferAborted> {
         self.next = None;
-        self.set_back()
+        self.record_setback()
     }
 
-    fn set_back(&mut self) -> Result<(), TransferAborted> {
+    fn record_setback(&mut self) -> Result<(), TransferAborted> {
         self.setbacks += 1;
         if self.setbacks > SETBACKS_MAX { Err(TransferAborted::Stuck { offset: self.furthest }) } else { Ok(()) }
     }
@@ -130,11 +130,11 @@ mod tests {
         let len = 2 * PIECE_LEN as u64 + 7;
         let mut transfer = Transfer::new(len);
         assert!(transfer.next_range().is_empty());
-        transfer.go_on(0).expect("goes on");
+        transfer.resume_at(0).expect("goes on");
         let mut pieces = Vec::new();
         while transfer.next_range().start < len {
             pieces.push(transfer.next_range().end - transfer.next_range().start);
-            transfer.go_on(transfer.next_range().end).expect("goes on");
+            transfer.resume_at(transfer.next_range().end).expect("goes on");
         }
         assert_eq!(pieces, [PIECE_LEN as u64, PIECE_LEN as u64, 7]);
     }
@@ -142,18 +142,18 @@ mod tests {
     #[test]
     fn a_sender_resumes_after_a_failure_and_gives_up_without_progress() {
         let mut transfer = Transfer::new(1_000_000);
-        transfer.go_on(100_000).expect("resumes");
+        transfer.resume_at(100_000).expect("resumes");
         transfer.record_failure().expect("tries again");
         assert!(transfer.next_range().is_empty());
-        transfer.go_on(0).expect("it forgot all");
+        transfer.resume_at(0).expect("it forgot all");
         assert_eq!(transfer.next_range().start, 0);
-        let stuck = (0..100).find_map(|_| transfer.go_on(0).err());
+        let stuck = (0..100).find_map(|_| transfer.resume_at(0).err());
         assert_eq!(stuck, Some(TransferAborted::Stuck { offset: 100_000 }));
         let broken = (0..100).find_map(|_| Transfer::new(1).record_failure().err());
         assert_eq!(broken, None, "one failure of each");
         let mut transfer = Transfer::new(5);
         assert_eq!((0..).find_map(|tries| transfer.record_failure().err().map(|_| tries)), Some(SETBACKS_MAX));
-        assert_eq!(Transfer::new(5).go_on(6), Err(TransferAborted::OffsetPastEnd { next: 6, len: 5 }));
+        assert_eq!(Transfer::new(5).resume_at(6), Err(TransferAborted::OffsetPastEnd { next: 6, len: 5 }));
     }
 
     fn rate(rate: u64) -> NonZeroU64 {

@@ -46,7 +46,11 @@ const ASK_PAUSE: Duration = Duration::from_secs(1);
 const SHARED_FROM: usize = 3;
 
 /// Has the Raft library build each snapshot that is due.
-pub(crate) async fn build(raft: Raft, mut due: watch::Receiver<SnapshotImage>, shutdown: CancellationToken) {
+pub(crate) async fn build_due_snapshots(
+    raft: Raft,
+    mut due: watch::Receiver<SnapshotImage>,
+    shutdown: CancellationToken,
+) {
     let build_all = async {
         let mut metrics = raft.metrics();
         loop {
@@ -165,7 +169,7 @@ impl SnapshotVerifier {
     /// Asks one witness. `None` if it does not answer.
     async fn ask_witness(&self, witness: &PeerAddress, head: &Head) -> Option<SnapshotMatch> {
         let (term, leader, index) = message::position(head.meta.last_log_id);
-        let position = LogPosition { term, leader, index, lineage: self.lineage.local_mark() };
+        let position = LogPosition { term, leader, index, lineage: self.lineage.local_lineage_mark() };
         let mut client = RaftClient::new(self.dialer.channel(witness));
         let answer =
             timeout(self.dialer.link(witness).call_timeout(ANSWER_WITHIN), client.digest(position)).await.ok()?.ok()?;

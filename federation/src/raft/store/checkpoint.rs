@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::file::{File, StoreFileError};
 use super::log::read_range;
-use super::snapshot::last_covered;
+use super::snapshot::last_included_log_id;
 use crate::raft::codec;
 use crate::raft::protocol::LATEST;
 use crate::raft::types::{LogId, SnapshotImage, StoredMembership};
@@ -55,7 +55,7 @@ impl Checkpoint {
         let write = move || -> Result<(), StoreFileError> {
             // Skip the checkpoint while a snapshot is pending: only a log replay can recreate the state for that
             // snapshot.
-            let snapshot = last_covered(&file)?;
+            let snapshot = last_included_log_id(&file)?;
             if snapshot < due || snapshot >= image.meta.last_log_id {
                 return Ok(());
             }

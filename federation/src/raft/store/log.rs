@@ -281,7 +281,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
         let file = self.file.clone();
         off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Write, move || {
             let mark = serde_json::to_vec(&log_id)?;
-            let snapshot = snapshot::last_covered(&file)?;
+            let snapshot = snapshot::last_included_log_id(&file)?;
             file.write(|transaction| {
                 transaction.open_table(META)?.insert(PURGED, mark.as_slice())?;
                 drop_purged(transaction, snapshot)

@@ -123,7 +123,7 @@ impl StateMachine {
                 EntryPayload::Normal(batch) => {
                     let registry = Arc::make_mut(&mut registry);
                     let results: Vec<_> =
-                        batch.entries().iter().map(|entry| signature::apply(registry, entry)).collect();
+                        batch.entries().iter().map(|entry| signature::verify_and_apply(registry, entry)).collect();
                     is_return = batch
                         .entries()
                         .iter()
@@ -232,7 +232,7 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
         let read = move || {
             let registry = match &snapshot.registry {
                 Some(read) => Arc::clone(read),
-                None => snapshot.read()?.registry,
+                None => snapshot.decode_image()?.registry,
             };
             Ok((registry, snapshot))
         };

@@ -130,7 +130,7 @@ impl Writing {
 }
 
 /// The last log entry that the stored snapshot covers.
-pub(super) fn last_covered(file: &File) -> Result<Option<LogId>, StoreFileError> {
+pub(super) fn last_included_log_id(file: &File) -> Result<Option<LogId>, StoreFileError> {
     Ok(file.get::<SnapshotRecord>(SNAPSHOT)?.and_then(|record| record.meta.last_log_id))
 }
 
@@ -203,7 +203,7 @@ impl SnapshotFile {
     pub(super) fn read_image(&self) -> Result<Option<SnapshotImage>, StoreFileError> {
         let Some((meta, encoded)) = self.read()? else { return Ok(None) };
         self.digests.record_digest(meta.last_log_id, encoded.digest);
-        let image = encoded.read()?;
+        let image = encoded.decode_image()?;
         Ok(Some(SnapshotImage { meta, ..image }))
     }
 }

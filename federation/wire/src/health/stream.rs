@@ -129,7 +129,7 @@ mod tests {
     use prost::encoding::{encode_key, encode_varint};
 
     use super::*;
-    use crate::health::{ExportedHealth, apply};
+    use crate::health::{ExportedHealth, apply_delta};
     use crate::peer::{Instance, ServiceInstances, ServiceSidecars, SidecarGroup};
 
     fn entry(number: u32, content: &[u8]) -> Vec<u8> {
@@ -180,8 +180,11 @@ mod tests {
         let service =
             |number| ServiceSidecars { service: format!("a/b{number}"), groups: vec![SidecarGroup::default(); 3] };
         let mut offered = ExportedHealth::default();
-        apply(&mut offered, &HealthUpdate { sidecars: (0..100).map(service).collect(), ..HealthUpdate::default() })
-            .expect("valid");
+        apply_delta(
+            &mut offered,
+            &HealthUpdate { sidecars: (0..100).map(service).collect(), ..HealthUpdate::default() },
+        )
+        .expect("valid");
         assert_eq!(offered, ExportedHealth::default());
     }
 }

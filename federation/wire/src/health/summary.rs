@@ -106,7 +106,7 @@ mod tests {
     use isthmus_model::value::map::OrdMap;
 
     use super::*;
-    use crate::health::whole;
+    use crate::health::full_update;
 
     fn offered((ready, total): (u32, u32)) -> ExportedHealth {
         ExportedHealth {
@@ -127,14 +127,18 @@ mod tests {
 
     #[test]
     fn the_signature_covers_the_report_and_its_expiry() {
-        let sealed = encode_signed(&whole(&offered((1, 2))), UnixMillis(7), Vec::new(), |text| Some(text.to_vec()))
-            .expect("small");
+        let sealed =
+            encode_signed(&full_update(&offered((1, 2))), UnixMillis(7), Vec::new(), |text| Some(text.to_vec()))
+                .expect("small");
         let read = |signed: &peer::SignedSummary| {
             decode_verified(&signed.encode_to_vec().into(), |_, text, signature| text == signature)
         };
         let genuine = peer::SignedSummary::decode(&*sealed).expect("valid");
         assert_eq!(read(&genuine).map(|summary| summary.health.services), Some(offered((1, 2)).services));
         assert_eq!(read(&peer::SignedSummary { expires_at: 8, ..genuine.clone() }), None);
-        assert_eq!(read(&peer::SignedSummary { update: whole(&offered((2, 2))).encode_to_vec(), ..genuine }), None);
+        assert_eq!(
+            read(&peer::SignedSummary { update: full_update(&offered((2, 2))).encode_to_vec(), ..genuine }),
+            None
+        );
     }
 }

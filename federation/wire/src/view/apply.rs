@@ -49,9 +49,9 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         absent_addresses.insert(field::address("absent_addresses", address)?);
     }
     if update.clusters.is_some() {
-        link(&mut services, &clusters)?;
+        link_backends(&mut services, &clusters)?;
     }
-    let vips = vips(&services)?;
+    let vips = build_vip_index(&services)?;
     absent_addresses.retain(|address| !vips.contains_key(address));
     field::count("services", services.len(), SERVICES_PER_VIEW_MAX)?;
     field::count("absent", absent.len(), SERVICES_PER_VIEW_MAX)?;
@@ -69,7 +69,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         clusters,
         services,
         vips,
-        unimported: decode_or_keep(update.unimported.as_deref(), decode::unimported, &view.unimported)?,
+        unimported: decode_or_keep(update.unimported.as_deref(), decode::unimported_services, &view.unimported)?,
         control_ports: decode_or_keep(update.control_ports.as_ref(), decode::control_ports, &view.control_ports)?,
         authorizations: decode_or_keep(update.authorizations.as_ref(), authorization::decode, &view.authorizations)?,
         authentications: decode_or_keep(
@@ -81,7 +81,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         egress: decode_or_keep(update.external_hosts.as_deref(), external::decode_egress, &view.egress)?,
         plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
         forwarders: decode_or_keep(update.forwarders.as_deref(), authorization::decode_forwarders, &view.forwarders)?,
-        agreement: decode_or_keep(update.agreement.as_ref(), decode::agreement, &view.agreement)?,
+        agreement: decode_or_keep(update.agreement.as_ref(), decode::replica_freshness, &view.agreement)?,
         ..View::empty(Site::clone(&view.site), coverage)
     })
 }
@@ -96,7 +96,7 @@ fn decode_or_keep<M, T: Clone>(
 }
 
 /// Links the backends of all services to `clusters`; services whose clusters are as before stay untouched.
-fn link(services: &mut ServicesByName, clusters: &RemoteClusters) -> Result<(), WireError> {
+fn link_backends(services: &mut ServicesByName, clusters: &RemoteClusters) -> Result<(), WireError> {
     for service in services.clone().values() {
         let linked = |remote: &RemoteBackend| {
             clusters.get(&remote.cluster.name).is_some_and(|cluster| Arc::ptr_eq(cluster, &remote.cluster))
@@ -118,7 +118,7 @@ fn link(services: &mut ServicesByName, clusters: &RemoteClusters) -> Result<(), 
 }
 
 /// Builds the index of services by virtual address. Fails if two services share an address.
-fn vips(services: &ServicesByName) -> Result<OrdMap<IpAddr, ServiceName>, WireError> {
+fn build_vip_index(services: &ServicesByName) -> Result<OrdMap<IpAddr, ServiceName>, WireError> {
     let mut vips = OrdMap::new();
     for service in services.values() {
         for address in service.addresses() {

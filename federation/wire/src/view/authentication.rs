@@ -25,7 +25,7 @@ pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 /// The policies that a sidecar receives. Those past the limit are left out: the sidecar would refuse the whole message.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authentications {
     let about = full.authentications.iter().filter_map(|(name, RequestAuthentication { selects, rules })| {
-        let selects = asked.selectors(full, selects);
+        let selects = asked.sidecar_selectors(full, selects);
         (!selects.is_empty()).then(|| (name.clone(), RequestAuthentication { selects, rules: rules.clone() }))
     });
     about.take(AUTHORIZATIONS_MAX).collect()

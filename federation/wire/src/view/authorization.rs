@@ -22,7 +22,7 @@ use isthmus_model::rules::tenancy::{TRUSTED_NAMES_MAX, TrustedForwarders, Truste
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
 
-use super::routes::{checked, field_of, fields, millis};
+use super::routes::{checked, decode_header_fields, encode_header_field, millis};
 use super::{AUTHORIZATIONS_MAX, Asked, authentication, export_to, plugins, scopes};
 use crate::control;
 use crate::control::access_condition::About;
@@ -86,7 +86,7 @@ fn applicable_policies<'a>(
 ) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
     let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
     full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says })| {
-        let selects = asked.selectors(full, selects);
+        let selects = asked.sidecar_selectors(full, selects);
         (!selects.is_empty() && is_known(says)).then(|| (name, AuthorizationPolicy { selects, says: says.clone() }))
     })
 }
@@ -105,9 +105,9 @@ fn policy_of(name: &NamespacedName, policy: &AuthorizationPolicy) -> control::Au
         AuthzAction::DryDeny => (control::Action::DryDeny, None),
     };
     let rule = |rule: &AuthzRule| control::Rule {
-        from: rule.from.iter().map(source_of).collect(),
-        to: rule.to.iter().map(operation_of).collect(),
-        when: rule.when.iter().map(condition_of).collect(),
+        from: rule.from.iter().map(encode_source).collect(),
+        to: rule.to.iter().map(encode_operation).collect(),
+        when: rule.when.iter().map(encode_condition).collect(),
     };
     control::Authorization {
         namespace: name.namespace.to_string(),
@@ -126,7 +126,7 @@ pub(super) fn authorizer_of(authorizer: &ExternalAuthorizer) -> control::Externa
         CheckProtocol::Http(check) => Some(control::HttpCheck {
             path_prefix: check.path_prefix.clone(),
             from_request: written(&check.from_request),
-            added: check.added.iter().map(field_of).collect(),
+            added: check.added.iter().map(encode_header_field).collect(),
             to_application: written(&check.to_application),
             to_refused: written(&check.to_refused),
             to_admitted: written(&check.to_admitted),
@@ -147,10 +147,10 @@ pub(super) fn authorizer_of(authorizer: &ExternalAuthorizer) -> control::Externa
     }
 }
 
-fn condition_of(condition: &AuthzCondition) -> control::AccessCondition {
+fn encode_condition(condition: &AuthzCondition) -> control::AccessCondition {
     let (about, values) = match condition {
-        AuthzCondition::Source(source) => (About::Source(source_of(source)), None),
-        AuthzCondition::Operation(operation) => (About::Operation(operation_of(operation)), None),
+        AuthzCondition::Source(source) => (About::Source(encode_source(source)), None),
+        AuthzCondition::Operation(operation) => (About::Operation(encode_operation(operation)), None),
         AuthzCondition::Destination(networks) => {
             (About::Property(control::Property::Destination.into()), texts(networks))
         }
@@ -167,7 +167,7 @@ fn condition_of(condition: &AuthzCondition) -> control::AccessCondition {
     control::AccessCondition { about: Some(about), values }
 }
 
-fn source_of(source: &AuthzSource) -> control::Source {
+fn encode_source(source: &AuthzSource) -> control::Source {
     let principals = |are_templates: bool| {
         let of_kind = |all: &[Pattern]| {
             all.iter().filter(|one| matches!(one, Pattern::Template(_)) == are_templates).cloned().collect()
@@ -185,7 +185,7 @@ fn source_of(source: &AuthzSource) -> control::Source {
     }
 }
 
-fn operation_of(operation: &AuthzOperation) -> control::Operation {
+fn encode_operation(operation: &AuthzOperation) -> control::Operation {
     control::Operation {
         services: texts(&operation.services),
         ports: operation.ports.any_of.iter().map(|port| u32::from(*port)).collect(),
@@ -263,7 +263,7 @@ fn ruleset(record: &control::Authorization) -> Result<AccessRules, WireError> {
             return Err(WireError::OutOfRange { field: "authorizations.action", value, limit });
         }
     };
-    let says = AccessRules { action, rules: record.rules.iter().map(rule).collect::<Result<_, _>>()? };
+    let says = AccessRules { action, rules: record.rules.iter().map(decode_rule).collect::<Result<_, _>>()? };
     let too_large = |too_large: isthmus_model::rules::authorization::PolicyTooLarge| WireError::TooMany {
         field: "authorizations.rules",
         count: too_large.0,
@@ -285,7 +285,7 @@ pub(super) fn authorizer(record: &control::ExternalAuthorizer) -> Result<Externa
         Ok::<_, WireError>(HttpCheck {
             path_prefix: bounded(HEADERS, &check.path_prefix, PATTERN_BYTES_MAX)?.to_owned(),
             from_request: patterns(&check.from_request)?,
-            added: fields(HEADERS, &check.added)?,
+            added: decode_header_fields(HEADERS, &check.added)?,
             to_application: patterns(&check.to_application)?,
             to_refused: patterns(&check.to_refused)?,
             to_admitted: patterns(&check.to_admitted)?,
@@ -314,15 +314,15 @@ pub(super) fn authorizer(record: &control::ExternalAuthorizer) -> Result<Externa
     })
 }
 
-fn rule(record: &control::Rule) -> Result<AuthzRule, WireError> {
+fn decode_rule(record: &control::Rule) -> Result<AuthzRule, WireError> {
     Ok(AuthzRule {
-        from: record.from.iter().map(source).collect::<Result<_, _>>()?,
-        to: record.to.iter().map(operation).collect::<Result<_, _>>()?,
-        when: record.when.iter().map(condition).collect::<Result<_, _>>()?,
+        from: record.from.iter().map(decode_source).collect::<Result<_, _>>()?,
+        to: record.to.iter().map(decode_operation).collect::<Result<_, _>>()?,
+        when: record.when.iter().map(decode_condition).collect::<Result<_, _>>()?,
     })
 }
 
-fn source(record: &control::Source) -> Result<AuthzSource, WireError> {
+fn decode_source(record: &control::Source) -> Result<AuthzSource, WireError> {
     let networks = |choice: Option<&control::Choice>| self::choice("authorizations.addresses", choice, network);
     let read = |principals: Option<_>| choice("authorizations.principals", principals, of(Pattern::of_principals));
     let (mut principals, templates) = (read(record.principals.as_ref())?, read(record.principal_templates.as_ref())?);
@@ -342,7 +342,7 @@ fn source(record: &control::Source) -> Result<AuthzSource, WireError> {
     })
 }
 
-fn operation(record: &control::Operation) -> Result<AuthzOperation, WireError> {
+fn decode_operation(record: &control::Operation) -> Result<AuthzOperation, WireError> {
     let port = |port: &u32| field::port("authorizations.ports", *port);
     Ok(AuthzOperation {
         services: choice("authorizations.services", record.services.as_ref(), field::name::<ServiceName>)?,
@@ -356,12 +356,12 @@ fn operation(record: &control::Operation) -> Result<AuthzOperation, WireError> {
     })
 }
 
-fn condition(record: &control::AccessCondition) -> Result<AuthzCondition, WireError> {
+fn decode_condition(record: &control::AccessCondition) -> Result<AuthzCondition, WireError> {
     const WHEN: &str = "authorizations.when";
     let texts = || choice(WHEN, record.values.as_ref(), of(Pattern::of_texts));
     let property = match record.about.as_ref().ok_or(WireError::Missing { field: WHEN })? {
-        About::Source(record) => return Ok(AuthzCondition::Source(source(record)?)),
-        About::Operation(record) => return Ok(AuthzCondition::Operation(operation(record)?)),
+        About::Source(record) => return Ok(AuthzCondition::Source(decode_source(record)?)),
+        About::Operation(record) => return Ok(AuthzCondition::Operation(decode_operation(record)?)),
         About::Header(name) => AuthzAttribute::Header(checked(WHEN, valid::header(name))?),
         About::Claim(claim) => AuthzAttribute::Claim(authentication::claim(WHEN, &claim.path)?),
         About::Property(property) => match control::Property::try_from(*property) {

@@ -54,12 +54,12 @@ pub(super) fn control_ports(ports: &control::ControlPorts) -> Result<Arc<[Socket
     ports.addresses.iter().map(|address| field::socket_address("control_ports.addresses", address)).collect()
 }
 
-pub(super) fn unimported(record: &control::Unimported) -> Result<OrdMap<ServiceName, ()>, WireError> {
+pub(super) fn unimported_services(record: &control::Unimported) -> Result<OrdMap<ServiceName, ()>, WireError> {
     field::count("unimported", record.services.len(), SERVICES_PER_VIEW_MAX)?;
     record.services.iter().map(|name| Ok((field::name::<ServiceName>("unimported", name)?, ()))).collect()
 }
 
-pub(super) fn agreement(agreement: &control::Agreement) -> Result<ReplicaFreshness, WireError> {
+pub(super) fn replica_freshness(agreement: &control::Agreement) -> Result<ReplicaFreshness, WireError> {
     Ok(ReplicaFreshness {
         leader: optional(&agreement.leader, |leader| field::name("agreement.leader", leader))?,
         stale_since: (agreement.stale_since != 0).then_some(UnixMillis(agreement.stale_since)),
@@ -91,7 +91,7 @@ fn cluster(record: &control::Cluster, site: &Site) -> Result<RemoteCluster, Wire
     let locality: Locality = field::name("clusters.locality", &record.locality)?;
     let mut gateways = BTreeMap::new();
     for record in &record.gateways {
-        if gateways.insert(record.node, gateway(record)?).is_some() {
+        if gateways.insert(record.node, gateway_endpoint(record)?).is_some() {
             return Err(duplicate("clusters.gateways.node", &record.node.to_string()));
         }
     }
@@ -104,7 +104,7 @@ fn cluster(record: &control::Cluster, site: &Site) -> Result<RemoteCluster, Wire
     Ok(RemoteCluster { name, trust, proximity: site.locality.proximity(&locality), locality, gateways })
 }
 
-fn gateway(record: &control::Gateway) -> Result<GatewayEndpoint, WireError> {
+fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireError> {
     let reach = match control::Reach::try_from(record.reach) {
         Ok(control::Reach::Unknown) => Reach::Unknown,
         Ok(control::Reach::Up) => Reach::Up,
@@ -152,7 +152,11 @@ pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> R
         exported_here: record.exported_here,
         export_to: record.export_to.as_ref().map(export_to::decode).transpose()?,
         endpoints: record.endpoints.iter().map(endpoint).collect::<Result<_, _>>()?,
-        remotes: record.remotes.iter().map(|record| remote(&name, record, clusters)).collect::<Result<_, _>>()?,
+        remotes: record
+            .remotes
+            .iter()
+            .map(|record| remote_backend(&name, record, clusters))
+            .collect::<Result<_, _>>()?,
         traffic: traffic::decode(record.traffic.as_ref())?,
         routes: routes::decode(&record.routes)?,
         cluster_ips: cluster_ips.into(),
@@ -172,7 +176,7 @@ pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> R
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named_clusters(&name, &record.named_clusters)?,
-        tunnels: tunnels(record)?,
+        tunnels: tunnel_rules(record)?,
         ..Service::new(name)
     };
     field::count("services.subsets", record.subsets.len(), SUBSETS_MAX)?;
@@ -180,7 +184,7 @@ pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> R
     Ok(service.with_subsets(&subsets))
 }
 
-fn tunnels(record: &control::Service) -> Result<Option<Arc<TunnelRules>>, WireError> {
+fn tunnel_rules(record: &control::Service) -> Result<Option<Arc<TunnelRules>>, WireError> {
     let http_only = record.http_only.iter().map(|port| field::port("services.http_only", *port));
     let rules = TunnelRules {
         http_only: http_only.collect::<Result<_, _>>()?,
@@ -259,7 +263,7 @@ fn endpoint(record: &control::Endpoint) -> Result<Endpoint, WireError> {
     })
 }
 
-fn remote(
+fn remote_backend(
     service: &ServiceName,
     record: &control::Remote,
     clusters: &RemoteClusters,

@@ -210,7 +210,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         absent: added(from_absent, to_absent),
         absent_addresses: added(from_absent_addresses, to_absent_addresses),
         control_ports: (from.control_ports != to.control_ports).then(|| encode::control_ports(&to.control_ports)),
-        agreement: (from.agreement != to.agreement).then(|| encode::agreement(&to.agreement)),
+        agreement: (from.agreement != to.agreement).then(|| encode::replica_freshness(&to.agreement)),
         authorizations: (from.authorizations != to.authorizations).then(|| authorization::encode(&to.authorizations)),
         authentications: (from.authentications != to.authentications)
             .then(|| authentication::encode(&to.authentications)),

@@ -23,11 +23,11 @@ fn cluster(cluster: &RemoteCluster) -> control::Cluster {
         locality: cluster.locality.to_string(),
         is_untrusted: cluster.trust != ClusterTrust::Trusted,
         is_self_named: cluster.trust == ClusterTrust::SelfNamed,
-        gateways: cluster.gateways.iter().map(|(node, record)| gateway(node, record)).collect(),
+        gateways: cluster.gateways.iter().map(|(node, record)| gateway_endpoint(node, record)).collect(),
     }
 }
 
-fn gateway(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gateway {
+fn gateway_endpoint(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gateway {
     let reach = match gateway.reach {
         Reach::Unknown => control::Reach::Unknown,
         Reach::Up => control::Reach::Up,
@@ -58,7 +58,7 @@ pub(super) fn control_ports(ports: &[SocketAddr]) -> control::ControlPorts {
     control::ControlPorts { addresses: ports.iter().map(ToString::to_string).collect() }
 }
 
-pub(super) fn agreement(agreement: &ReplicaFreshness) -> control::Agreement {
+pub(super) fn replica_freshness(agreement: &ReplicaFreshness) -> control::Agreement {
     control::Agreement {
         leader: agreement.leader.as_ref().map(ToString::to_string).unwrap_or_default(),
         // Zero means "not stale", so the Unix epoch itself is sent as 1 ms.

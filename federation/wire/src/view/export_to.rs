@@ -42,7 +42,8 @@ pub(super) fn legacy_deny_policies<'a>(
 
 fn deny_policy(full: &View, service: &Service) -> Option<(NamespacedName, AuthorizationPolicy)> {
     let may_call = |other: &RemoteCluster| {
-        other.trust == ClusterTrust::Trusted && ExportTo::admits(service.export_to.as_deref(), &other.name, other.trust)
+        other.trust == ClusterTrust::Trusted
+            && ExportTo::allows_cluster(service.export_to.as_deref(), &other.name, other.trust)
     };
     let refused =
         full.clusters.values().filter(|other| !may_call(other)).map(|other| Pattern::Exact(other.name.to_string()));

@@ -25,8 +25,8 @@ pub const FORM: u32 = 5;
 pub(super) type PluginsByName = OrdMap<NamespacedName, WasmPlugin>;
 
 fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
-    let mut plugins: Vec<_> = asked.targets().flat_map(|own| full.plugins_for(own)).collect();
-    plugins.sort_by_key(|(name, plugin)| plugin.rank(name));
+    let mut plugins: Vec<_> = asked.policy_targets().flat_map(|own| full.plugins_for(own)).collect();
+    plugins.sort_by_key(|(name, plugin)| plugin.sort_key(name));
     plugins.dedup_by_key(|(name, _)| *name);
     plugins
 }
@@ -37,13 +37,17 @@ pub(super) fn any_fails_closed(full: &View, asked: &Asked) -> bool {
 }
 
 /// The plug-ins that a sidecar runs. Those past the limit are left out, which the gateway reports.
-pub(super) fn for_sidecar(full: &View, asked: &Asked) -> PluginsByName {
-    if asked.rules_form < FORM {
+pub(super) fn for_sidecar(full_view: &View, subscription: &Asked) -> PluginsByName {
+    if subscription.rules_form < FORM {
         return PluginsByName::new();
     }
     let object =
         |plugin: &Arc<Plugin>| WasmPlugin { selects: vec![Selector::All], plugin: plugin.clone(), pull_secret: None };
-    about(full, asked).into_iter().take(PLUGINS_MAX).map(|(name, plugin)| (name.clone(), object(plugin))).collect()
+    about(full_view, subscription)
+        .into_iter()
+        .take(PLUGINS_MAX)
+        .map(|(name, plugin)| (name.clone(), object(plugin)))
+        .collect()
 }
 
 pub(super) fn encode(plugins: &PluginsByName) -> control::Plugins {
@@ -121,7 +125,7 @@ fn plugin(record: &control::Plugin) -> Result<Plugin, WireError> {
         configuration,
         environment: record.environment.iter().map(variable).collect::<Result<_, _>>()?,
         fails_open: record.fails_open,
-        traffic: record.traffic.iter().map(traffic).collect::<Result<_, _>>()?,
+        traffic: record.traffic.iter().map(decode_traffic_selector).collect::<Result<_, _>>()?,
     })
 }
 
@@ -129,7 +133,7 @@ fn text(field: &'static str, text: &str) -> Result<String, WireError> {
     bounded(field, text, TEXT_LEN_MAX).map(str::to_owned)
 }
 
-fn traffic(record: &control::PluginTraffic) -> Result<PluginSelector, WireError> {
+fn decode_traffic_selector(record: &control::PluginTraffic) -> Result<PluginSelector, WireError> {
     const PORTS: &str = "plugins.traffic.ports";
     field::count(PORTS, record.ports.len(), TRAFFIC_MAX)?;
     let ports = record.ports.iter().map(|port| field::port(PORTS, *port)).collect::<Result<_, _>>()?;

@@ -24,7 +24,7 @@ use crate::field;
 pub(super) fn encode(routes: &ServiceRoutes) -> Vec<control::HttpRoute> {
     let route = |route: &ServiceRoute| control::HttpRoute {
         ports: route.ports.iter().map(|port| u32::from(*port)).collect(),
-        rules: route.rules.iter().map(rule_of).collect(),
+        rules: route.rules.iter().map(encode_rule).collect(),
         for_connections: route.server_names.is_some(),
         server_names: route.server_names.iter().flat_map(|names| names.iter()).map(ToString::to_string).collect(),
         in_order: route.in_order,
@@ -32,7 +32,7 @@ pub(super) fn encode(routes: &ServiceRoutes) -> Vec<control::HttpRoute> {
     routes.routes().iter().map(route).collect()
 }
 
-fn rule_of(rule: &RouteRule) -> control::HttpRule {
+fn encode_rule(rule: &RouteRule) -> control::HttpRule {
     let timeout = rule.timeout.map_or(0, millis);
     control::HttpRule {
         matches: rule.matches.iter().map(match_of).collect(),
@@ -41,7 +41,7 @@ fn rule_of(rule: &RouteRule) -> control::HttpRule {
         rewrite: rule.rewrite.as_ref().map(rewrite_of),
         action: Some(match &rule.action {
             RouteAction::Forward(backends) => http_rule::Action::Forward(control::HttpBackends {
-                backends: backends.iter().map(backend_of).collect(),
+                backends: backends.iter().map(encode_backend).collect(),
             }),
             RouteAction::Redirect(redirect) => http_rule::Action::Redirect(redirect::encode(redirect)),
             RouteAction::Respond(DirectResponse { status, body }) => {
@@ -65,7 +65,7 @@ fn rule_of(rule: &RouteRule) -> control::HttpRule {
             exposed: cors.exposed.clone(),
             max_age: cors.max_age,
         }),
-        mirrors: rule.mirrors.iter().map(backend_of).collect(),
+        mirrors: rule.mirrors.iter().map(encode_backend).collect(),
         fault: rule.fault.as_deref().map(|FaultInjection { delay, abort }| {
             let ((delay, delayed), (status, aborted)) = (delay.unwrap_or_default(), abort.unwrap_or_default());
             control::HttpFault { delay: millis(delay), delayed, status: status.into(), aborted }
@@ -117,26 +117,26 @@ fn match_of(condition: &Match) -> control::HttpMatch {
             String::new()
         },
         method: condition.method.clone().unwrap_or_default(),
-        headers: condition.headers.iter().map(condition_of).collect(),
-        query: condition.query.iter().map(condition_of).collect(),
-        without: condition.without.iter().map(condition_of).collect(),
+        headers: condition.headers.iter().map(encode_condition).collect(),
+        query: condition.query.iter().map(encode_condition).collect(),
+        without: condition.without.iter().map(encode_condition).collect(),
         port: condition.port.map_or(0, u32::from),
     }
 }
 
-fn condition_of(NameValueMatch { name, value }: &NameValueMatch) -> control::HttpCondition {
+fn encode_condition(NameValueMatch { name, value }: &NameValueMatch) -> control::HttpCondition {
     let is_regex = matches!(value, TextMatch::Regex(_));
     control::HttpCondition { name: name.clone(), value: value.text().to_owned(), is_regex }
 }
 
-pub(super) fn field_of(field: &HeaderField) -> control::HttpField {
+pub(super) fn encode_header_field(field: &HeaderField) -> control::HttpField {
     control::HttpField { name: field.name.clone(), value: field.value.clone() }
 }
 
 fn change_of(change: &HeaderChange) -> Option<control::HeaderChange> {
     (*change != HeaderChange::default()).then(|| control::HeaderChange {
-        set: change.set.iter().map(field_of).collect(),
-        add: change.add.iter().map(field_of).collect(),
+        set: change.set.iter().map(encode_header_field).collect(),
+        add: change.add.iter().map(encode_header_field).collect(),
         remove: change.remove.clone(),
         has_variables: change.has_variables,
     })
@@ -155,7 +155,7 @@ fn rewrite_of(rewrite: &PathRewrite) -> control::PathRewrite {
     }
 }
 
-fn backend_of(backend: &RouteBackend) -> control::HttpBackend {
+fn encode_backend(backend: &RouteBackend) -> control::HttpBackend {
     let headers = backend.headers.as_deref();
     control::HttpBackend {
         service: backend.service.to_string(),
@@ -180,7 +180,7 @@ fn route(record: &control::HttpRoute) -> Result<ServiceRoute, WireError> {
     field::count("services.routes.rules", record.rules.len(), VIRTUAL_RULES_MAX)?;
     let ports = record.ports.iter().map(|port| valid_port("services.routes.ports", *port));
     let ports: BTreeSet<u16> = ports.collect::<Result<_, _>>()?;
-    let rules: Arc<[RouteRule]> = record.rules.iter().map(rule).collect::<Result<_, _>>()?;
+    let rules: Arc<[RouteRule]> = record.rules.iter().map(decode_rule).collect::<Result<_, _>>()?;
     field::count("services.routes.server_names", record.server_names.len(), HOSTNAMES_MAX)?;
     let server_names = record.server_names.iter().map(|name| host("services.routes.server_names", name));
     let server_names: Arc<[HostPattern]> = server_names.collect::<Result<_, _>>()?;
@@ -203,7 +203,7 @@ pub(super) fn checked<T>(field: &'static str, value: Result<T, Invalid>) -> Resu
     value.map_err(|source| WireError::Route { field, source })
 }
 
-fn rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
+fn decode_rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
     if record.matches.is_empty() {
         return Err(WireError::Missing { field: "services.routes.rules.matches" });
     }
@@ -216,7 +216,7 @@ fn rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
     }
     let action = match &record.action {
         Some(http_rule::Action::Forward(to)) => {
-            RouteAction::Forward(backends("services.routes.rules.backends", &to.backends)?)
+            RouteAction::Forward(decode_backends("services.routes.rules.backends", &to.backends)?)
         }
         Some(http_rule::Action::Redirect(to)) => RouteAction::Redirect(redirect::decode(to)?),
         Some(http_rule::Action::Respond(response)) => RouteAction::Respond(respond(response)?),
@@ -233,8 +233,8 @@ fn rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
         attempt_timeout,
         retry: record.retry.as_ref().map(retry).transpose()?,
         cors: record.cors.as_ref().map(cors).transpose()?.map(Arc::new),
-        mirrors: backends("services.routes.rules.mirrors", &record.mirrors)?,
-        fault: record.fault.as_ref().map(fault).transpose()?.map(Arc::new),
+        mirrors: decode_backends("services.routes.rules.mirrors", &record.mirrors)?,
+        fault: record.fault.as_ref().map(decode_fault).transpose()?.map(Arc::new),
         limits: limits(&record.limits)?,
         authorizer: record.authorizer.as_ref().map(authorizer).transpose()?.map(Arc::new),
         processors: {
@@ -277,7 +277,7 @@ fn respond(record: &control::HttpResponse) -> Result<DirectResponse, WireError> 
     Ok(DirectResponse { status, body: record.body.clone() })
 }
 
-fn fault(record: &control::HttpFault) -> Result<FaultInjection, WireError> {
+fn decode_fault(record: &control::HttpFault) -> Result<FaultInjection, WireError> {
     const FAULT: &str = "services.routes.rules.fault";
     for share in [record.delayed, record.aborted] {
         checked(FAULT, valid::weight(share))?;
@@ -396,7 +396,10 @@ fn conditions(
     read.collect()
 }
 
-pub(super) fn fields(field: &'static str, records: &[control::HttpField]) -> Result<Vec<HeaderField>, WireError> {
+pub(super) fn decode_header_fields(
+    field: &'static str,
+    records: &[control::HttpField],
+) -> Result<Vec<HeaderField>, WireError> {
     let read = records.iter().map(|record| {
         checked(field, valid::value(&record.value))?;
         Ok(HeaderField { name: checked(field, valid::writable(&record.name))?, value: record.value.clone() })
@@ -409,8 +412,8 @@ fn change(field: &'static str, record: Option<&control::HeaderChange>) -> Result
     field::count(field, record.set.len() + record.add.len() + record.remove.len(), CHANGES_MAX)?;
     let remove = record.remove.iter().map(|name| checked(field, valid::writable(name)));
     Ok(HeaderChange {
-        set: fields(field, &record.set)?,
-        add: fields(field, &record.add)?,
+        set: decode_header_fields(field, &record.set)?,
+        add: decode_header_fields(field, &record.add)?,
         remove: remove.collect::<Result<_, _>>()?,
         has_variables: record.has_variables,
     })
@@ -427,12 +430,12 @@ fn rewrite(field: &'static str, record: &control::PathRewrite) -> Result<PathRew
     }
 }
 
-fn backends(field: &'static str, records: &[control::HttpBackend]) -> Result<Vec<RouteBackend>, WireError> {
+fn decode_backends(field: &'static str, records: &[control::HttpBackend]) -> Result<Vec<RouteBackend>, WireError> {
     field::count(field, records.len(), BACKENDS_MAX)?;
-    records.iter().map(backend).collect()
+    records.iter().map(decode_backend).collect()
 }
 
-fn backend(record: &control::HttpBackend) -> Result<RouteBackend, WireError> {
+fn decode_backend(record: &control::HttpBackend) -> Result<RouteBackend, WireError> {
     checked("services.routes.rules.backends.weight", valid::weight(record.weight))?;
     Ok(RouteBackend {
         service: field::name("services.routes.rules.backends.service", &record.service)?,

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::show::{self, outdated, phase, short};
+use super::show::{self, outdated, phase_name, short};
 use crate::client::unreadable;
 use crate::root_source::{RootArgs, RootSource};
 use crate::{Asker, CliError, notify};
@@ -84,8 +84,11 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         });
     }
     // Only a gateway that may keep a root's key generates or unseals the new one.
-    let asker =
-        &Asker { client: asker.client.at_keeper().await?, output: asker.output, namespace: asker.namespace.clone() };
+    let asker = &Asker {
+        client: asker.client.for_keeper_gateway().await?,
+        output: asker.output,
+        namespace: asker.namespace.clone(),
+    };
     let request = RotationRequest { next: next_root(asker, &args.next).await? };
     let started: RotationStarted = {
         let mut patience = RetryDeadline::new(args.wait);
@@ -168,7 +171,7 @@ enum RotateAction {
     GivenUp,
 }
 
-fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patience: Duration) -> RotateAction {
+fn next_action(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, wait_max: Duration) -> RotateAction {
     let Some(rotation) = ca.rotation.as_ref().filter(|rotation| rotation.root == *root) else {
         return match ca.roots.iter().any(|known| known.key == *root) {
             true => RotateAction::Done,
@@ -185,10 +188,10 @@ fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patienc
         missing.iter().filter(|cluster| cluster.unsigned && !cluster.skippable).map(|cluster| cluster.name.clone());
     let unsigned: Vec<_> = unsigned.collect();
     if !unsigned.is_empty() {
-        return if waited < patience { RotateAction::Wait } else { RotateAction::Unsigned(unsigned) };
+        return if waited < wait_max { RotateAction::Wait } else { RotateAction::Unsigned(unsigned) };
     }
     let all_down = missing.iter().all(|cluster| cluster.reach == Reach::Down || cluster.skippable);
-    if waited < if all_down { patience.min(DOWN_PATIENCE) } else { patience } {
+    if waited < if all_down { wait_max.min(DOWN_PATIENCE) } else { wait_max } {
         return RotateAction::Wait;
     }
     let blocking: Vec<_> = missing
@@ -224,9 +227,11 @@ impl RotationDriver<'_> {
             if let Some(rotation) = &ca.rotation {
                 self.report_progress(rotation);
             }
-            match next(&ca, &self.root, &self.args.fence, since.elapsed(), self.args.wait) {
+            match next_action(&ca, &self.root, &self.args.fence, since.elapsed(), self.args.wait) {
                 RotateAction::Done => return Ok(answer),
-                RotateAction::Advance => self.advance(&ca, RetryDeadline { until: since + self.args.wait }).await?,
+                RotateAction::Advance => {
+                    self.advance_phase(&ca, RetryDeadline { until: since + self.args.wait }).await?
+                }
                 RotateAction::Wait => {}
                 RotateAction::Blocked(clusters) => return Err(blocked(&clusters)),
                 RotateAction::Unsigned(clusters) => return Err(unsigned(&clusters)),
@@ -240,11 +245,11 @@ impl RotationDriver<'_> {
         }
     }
 
-    async fn advance(&self, ca: &Ca, mut patience: RetryDeadline) -> Result<(), CliError> {
+    async fn advance_phase(&self, ca: &Ca, mut retry_deadline: RetryDeadline) -> Result<(), CliError> {
         let Some(Rotation { phase: from, .. }) = ca.rotation else { return Ok(()) };
         let request = Advance { root: self.root, from, fence: self.args.fence.clone() };
         match self.asker.client.post("/v1/ca/rotation/advance", &request).await {
-            Err(error @ CliError::Unavailable(_)) => patience.endure(error).await,
+            Err(error @ CliError::Unavailable(_)) => retry_deadline.endure(error).await,
             answer => {
                 let RotationChanged { changed, fenced, skipped } = read(answer?)?;
                 for cluster in skipped {
@@ -286,7 +291,7 @@ impl RotationDriver<'_> {
                 format!("{} {state}", cluster.name)
             })
             .collect();
-        let text = format!("isthmus: {}: {}", phase(rotation.phase), clusters.join("; "));
+        let text = format!("isthmus: {}: {}", phase_name(rotation.phase), clusters.join("; "));
         let stale = |(reported, at): &(String, Instant)| *reported != text || at.elapsed() >= REPORT_INTERVAL;
         if self.reported.as_ref().is_none_or(stale) {
             notify(&text);
@@ -344,7 +349,7 @@ mod tests {
     #[test]
     fn missing_clusters_are_waited_for_and_then_block_or_are_fenced() {
         let (root, west) = (Digest([0x22; 32]), vec!["us-west".parse().expect("valid")]);
-        let next = |ca: &Ca, fence: &[ClusterName], waited| super::next(ca, &root, fence, waited, PATIENCE);
+        let next = |ca: &Ca, fence: &[ClusterName], waited| super::next_action(ca, &root, fence, waited, PATIENCE);
         assert_eq!(next(&standing((true, "up")), &[], Duration::ZERO), RotateAction::Advance);
         for reach in ["up", "down"] {
             let ca = standing((false, reach));
@@ -372,9 +377,9 @@ mod tests {
         let mut ca = standing((true, "up"));
         ca.rotation = None;
         let root = Digest([0x22; 32]);
-        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Done);
+        assert_eq!(next_action(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Done);
         ca.roots.pop();
-        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Wait, "not heard of yet");
-        assert_eq!(next(&ca, &root, &[], DOWN_PATIENCE, PATIENCE), RotateAction::GivenUp);
+        assert_eq!(next_action(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Wait, "not heard of yet");
+        assert_eq!(next_action(&ca, &root, &[], DOWN_PATIENCE, PATIENCE), RotateAction::GivenUp);
     }
 }

@@ -61,7 +61,7 @@ fn keeper(member: &Member) -> String {
     }
 }
 
-pub(super) fn phase(phase: RotationPhase) -> &'static str {
+pub(super) fn phase_name(phase: RotationPhase) -> &'static str {
     match phase {
         RotationPhase::Distribute => "distribute",
         RotationPhase::Reissue => "reissue",
@@ -75,7 +75,7 @@ pub(super) fn progress(rotation: &Rotation) -> String {
             table.row([
                 cluster.name.to_string(),
                 gateway.name.to_string(),
-                reach(gateway.reach.unwrap_or(cluster.reach)),
+                describe_reachability(gateway.reach.unwrap_or(cluster.reach)),
                 match (gateway.done, cluster.unsigned) {
                     (true, _) => "done",
                     (false, true) => "unsigned",
@@ -89,11 +89,11 @@ pub(super) fn progress(rotation: &Rotation) -> String {
     let (root, since) = (short(&rotation.root), time::moment(rotation.started_at));
     format!(
         "rotation to {root} since {since}, phase {}; go on with `isthmus ca rotate`\n\n{table}",
-        phase(rotation.phase)
+        phase_name(rotation.phase)
     )
 }
 
-fn reach(reach: Reach) -> String {
+fn describe_reachability(reach: Reach) -> String {
     match reach {
         Reach::Up => "up",
         Reach::Down => "down",

@@ -68,7 +68,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
     let answer = asker.client.get(&format!("/v1/clusters/{cluster}/evacuation")).await?;
     let plan: EvacuationPlan = serde_json::from_value(answer.clone()).map_err(|error| unreadable(&error))?;
-    asker.print(answer, |plan| describe(plan, args.percent))?;
+    asker.print(answer, |plan| describe_plan(plan, args.percent))?;
     if args.dry_run {
         return Ok(());
     }
@@ -106,7 +106,10 @@ async fn describe_remaining_calls(asker: &Asker, plan: &EvacuationPlan, changed_
         notify(format_args!("waiting {:.0} s for reports of the remaining calls ...", wait.as_secs_f64().ceil()));
         sleep(wait).await;
     }
-    match traffic(asker).await.map(|report| (remaining_calls_table(&report, plan), report.silent_gateways.join(", "))) {
+    match fetch_traffic(asker)
+        .await
+        .map(|report| (remaining_calls_table(&report, plan), report.silent_gateways.join(", ")))
+    {
         Err(error) => format!("is set to 100 % evacuated, but its traffic report cannot be read: {error}"),
         Ok((Some(arrivals), _)) => format!("is set to 100 % evacuated, but {arrivals}"),
         Ok((None, silent)) if silent.is_empty() => {
@@ -145,7 +148,7 @@ fn remaining_calls_table(report: &TrafficReport, plan: &EvacuationPlan) -> Optio
     (!rows.is_empty()).then(|| format!("{} calls/s still arrive:\n\n{table}", all.rate()))
 }
 
-async fn traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
+async fn fetch_traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
     serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))
 }
 
@@ -161,8 +164,10 @@ async fn watch_errors(
     loop {
         sleep(POLL_INTERVAL.min(args.interval)).await;
         let now = ErrorRates::read(asker, plan).await;
-        if let Some(reason) =
-            now.as_ref().ok().and_then(|now| now.rise_since(before, f64::from(args.max_error_rise) / 100.0))
+        if let Some(reason) = now
+            .as_ref()
+            .ok()
+            .and_then(|now| now.describe_error_increase(before, f64::from(args.max_error_rise) / 100.0))
         {
             return Err(format!("at {percent} %, {reason}"));
         }
@@ -175,7 +180,7 @@ async fn watch_errors(
 }
 
 /// Lists the services that need attention, and counts the others.
-fn describe(plan: &EvacuationPlan, percent: u8) -> String {
+fn describe_plan(plan: &EvacuationPlan, percent: u8) -> String {
     let (mut table, mut noted) = (Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]), 0);
     for one @ EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
         let effect = match one.overload_factor(percent) {
@@ -206,7 +211,7 @@ struct ErrorRates {
 
 impl ErrorRates {
     async fn read(asker: &Asker, plan: &EvacuationPlan) -> Result<Self, CliError> {
-        Ok(Self::from_report(traffic(asker).await?, plan))
+        Ok(Self::from_report(fetch_traffic(asker).await?, plan))
     }
 
     fn from_report(
@@ -235,7 +240,7 @@ impl ErrorRates {
     /// Describes a service whose failure rate in other clusters exceeds its rate `before` by more than `allowed` plus
     /// statistical noise. Calls to the evacuated cluster are excluded: outlier detection sends most calls back there,
     /// which would hide the failures.
-    fn rise_since(&self, before: &Self, allowed: f64) -> Option<String> {
+    fn describe_error_increase(&self, before: &Self, allowed: f64) -> Option<String> {
         self.services.iter().find_map(|(service, [_, elsewhere])| {
             let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);
             let (calls, failed) =
@@ -269,10 +274,10 @@ mod tests {
 
     #[test]
     fn evacuation_plan_lists_services_with_no_or_too_few_instances_elsewhere() {
-        let text = describe(&plan(), 100);
+        let text = describe_plan(&plan(), 100);
         assert!(text.starts_with("1 of the 3 services") && !text.contains("reviews"), "{text}");
         assert!(text.contains("it exists nowhere else") && text.contains("each gets 4.0 times"), "{text}");
-        assert!(!describe(&plan(), 25).contains("ratings"));
+        assert!(!describe_plan(&plan(), 25).contains("ratings"));
     }
 
     #[test]
@@ -299,7 +304,7 @@ mod tests {
             (&[("shop/ratings", "us-east", 10.0, 5.0)], true),
             (&[("shop/db", "us-east", 10.0, 10.0)], false),
         ] {
-            assert_eq!(errors(rows).rise_since(&before, 0.02).is_some(), has_risen, "{rows:?}");
+            assert_eq!(errors(rows).describe_error_increase(&before, 0.02).is_some(), has_risen, "{rows:?}");
         }
     }
 }

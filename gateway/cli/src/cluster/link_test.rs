@@ -10,7 +10,7 @@ Examples:
   isthmus cluster test us-west
   isthmus cluster test us-west -o json | jq .download_bits_per_second";
 
-pub(super) fn report(test: &LinkTest) -> String {
+pub(super) fn format_report(test: &LinkTest) -> String {
     let LinkTest { cluster, gateway, round_trip_us, download_bits_per_second, upload_bits_per_second } = test;
     format!(
         "link to {cluster}, gateway {gateway}\nround trip  {}\ndownload    {}\nupload      {}\n",

@@ -32,9 +32,9 @@ pub(crate) fn table(clusters: &Clusters) -> String {
                 cluster.locality.to_string(),
                 gateway.name.to_string(),
                 gateway.node.to_string(),
-                addresses(gateway),
+                format_addresses(gateway),
                 reach(gateway.reach).to_owned(),
-                role(gateway).to_owned(),
+                raft_role_name(gateway).to_owned(),
                 gateway.heard_ago_ms.map(|ago| format!("{} ago", time::span(ago))).unwrap_or_default(),
                 cluster.exports.to_string(),
                 cluster.role.map(|role| role.to_string()).unwrap_or_default(),
@@ -69,7 +69,7 @@ fn name(cluster: &Cluster) -> String {
     name
 }
 
-fn addresses(gateway: &Gateway) -> String {
+fn format_addresses(gateway: &Gateway) -> String {
     match gateway.advertised.as_deref() {
         None => gateway.east_west.to_string(),
         Some([]) => "none".to_owned(),
@@ -85,7 +85,7 @@ pub(super) fn reach(reach: Reach) -> &'static str {
     }
 }
 
-fn role(gateway: &Gateway) -> &'static str {
+fn raft_role_name(gateway: &Gateway) -> &'static str {
     match gateway.role {
         RaftRole::Leader => "leader",
         RaftRole::Voter => "voter",

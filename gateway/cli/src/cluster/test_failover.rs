@@ -67,7 +67,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     notify("isthmus: trying the calls of the last hour ...");
     let mut by_caller: BTreeMap<_, Vec<_>> = BTreeMap::new();
     examples.calls.iter().for_each(|call| by_caller.entry(&call.from).or_default().push(call));
-    let trying = by_caller.values().map(|calls| try_caller(asker, args, calls, &examples));
+    let trying = by_caller.values().map(|calls| test_workload_calls(asker, args, calls, &examples));
     let (mut parts, mut report) = (stream::iter(trying).buffered(CONCURRENT_CALLERS_MAX), FailoverReport::default());
     while let Some(part) = parts.next().await.transpose()? {
         report.trials.extend(part.trials);
@@ -75,10 +75,11 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         report.staying += part.staying;
     }
     report.not_tried.extend(examples.gaps.iter().cloned());
-    asker.print(json!(report), |report| describe(report, &status.cluster))?;
+    asker.print(json!(report), |report| describe_report(report, &status.cluster))?;
     match report.trials.iter().filter(|trial| !trial.explanation.works).count() {
         0 if args.strict && (report.trials.is_empty() || !report.not_tried.is_empty()) => Err(CliError::Failed(
-            "the test is not complete: with --strict, there must be at least one call, and none may be skipped".to_owned(),
+            "the test is not complete: with --strict, there must be at least one call, and none may be skipped"
+                .to_owned(),
         )),
         0 => Ok(()),
         failed => Err(CliError::Failed(format!("{failed} of {} calls would fail", report.trials.len()))),
@@ -86,7 +87,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
 }
 
 /// Tries the calls of one workload, in all of its clusters.
-async fn try_caller(
+async fn test_workload_calls(
     asker: &Asker,
     args: &Args,
     calls: &[&ExplainRequest],
@@ -94,7 +95,7 @@ async fn try_caller(
 ) -> Result<FailoverReport, CliError> {
     let (mut report, mut planned) = (FailoverReport::default(), BTreeMap::new());
     for &call in calls {
-        let Some(today) = explain(asker, call, &mut report).await? else { continue };
+        let Some(today) = explain_call(asker, call, &mut report).await? else { continue };
         // Skip a call whose dry run is refused even with all clusters up: it lacks a token or header, or is denied on
         // purpose.
         let mut obstacle =
@@ -103,12 +104,16 @@ async fn try_caller(
         // fail.
         for lost in today.clusters.iter().filter(|_| today.clusters.len() > 1) {
             let rest = ExplainRequest { without: Some(lost.clone()), ..call.clone() };
-            if obstacle.is_some() && explain(asker, &rest, &mut report).await?.is_some_and(|rest| rest.works) {
+            if obstacle.is_some() && explain_call(asker, &rest, &mut report).await?.is_some_and(|rest| rest.works) {
                 obstacle = None;
             }
         }
         if let Some(step) = obstacle {
-            report.not_tried.insert(format!("{}: its dry run fails without any loss: {}", summary(call), step.text));
+            report.not_tried.insert(format!(
+                "{}: its dry run fails without any loss: {}",
+                describe_call(call),
+                step.text
+            ));
             continue;
         }
         report.staying += usize::from(today.clusters.is_empty() && (call.local || today.works));
@@ -120,12 +125,12 @@ async fn try_caller(
         let wanted = moved
             .chain(calls_from_other_clusters(call, examples))
             .filter(|trial| args.cluster.is_none() || trial.without == args.cluster);
-        planned.extend(wanted.map(|trial| ((trial.without.clone(), summary(&trial)), trial)));
+        planned.extend(wanted.map(|trial| ((trial.without.clone(), describe_call(&trial)), trial)));
     }
     for call in planned.into_values() {
-        let Some(explanation) = explain(asker, &call, &mut report).await? else { continue };
+        let Some(explanation) = explain_call(asker, &call, &mut report).await? else { continue };
         match explanation.steps.iter().find(|step| step.state == StepState::Untried && explanation.remedy.is_none()) {
-            Some(step) => drop(report.not_tried.insert(format!("{}: {}", summary(&call), step.text))),
+            Some(step) => drop(report.not_tried.insert(format!("{}: {}", describe_call(&call), step.text))),
             None => report.trials.push(Trial { call, explanation }),
         }
     }
@@ -154,14 +159,14 @@ fn calls_from_other_clusters(call: &ExplainRequest, examples: &CallExamples) -> 
 
 /// Makes a dry run of `call`. If the caller's cluster cannot be queried, records the reason in `report` and returns
 /// `None`.
-async fn explain(
+async fn explain_call(
     asker: &Asker,
     call: &ExplainRequest,
     report: &mut FailoverReport,
 ) -> Result<Option<Explanation>, CliError> {
     match asker.client.post_slow("/v1/explain", call).await {
         Err(CliError::Failed(reason)) => {
-            report.not_tried.insert(format!("{}: {reason}", summary(call)));
+            report.not_tried.insert(format!("{}: {reason}", describe_call(call)));
             Ok(None)
         }
         answer => serde_json::from_value(answer?).map_err(|error| unreadable(&error)),
@@ -172,7 +177,9 @@ fn failed_step(explanation: &Explanation) -> Option<&Step> {
     explanation.steps.iter().find(|step| step.state == StepState::Bad)
 }
 
-fn summary(ExplainRequest { from, to, port, method, path, local, cluster, entry, .. }: &ExplainRequest) -> String {
+fn describe_call(
+    ExplainRequest { from, to, port, method, path, local, cluster, entry, .. }: &ExplainRequest,
+) -> String {
     let (cluster, port) = (cluster.as_ref().map_or("", ClusterName::as_str), port.unwrap_or_default());
     let name = match entry {
         Some(EntryPoint::Ingress { subset: Some(subset), .. }) => &format!(", subset {subset}"),
@@ -183,7 +190,7 @@ fn summary(ExplainRequest { from, to, port, method, path, local, cluster, entry,
 }
 
 /// Lists the calls that would fail, by lost cluster. `own` is the cluster that the command asks.
-fn describe(FailoverReport { trials, not_tried, staying }: &FailoverReport, own: &ClusterName) -> String {
+fn describe_report(FailoverReport { trials, not_tried, staying }: &FailoverReport, own: &ClusterName) -> String {
     let mut lines = Vec::new();
     for lost in BTreeSet::from_iter(trials.iter().filter_map(|trial| trial.call.without.as_ref())) {
         let of_loss = || trials.iter().filter(|trial| trial.call.without.as_ref() == Some(lost));
@@ -198,10 +205,10 @@ fn describe(FailoverReport { trials, not_tried, staying }: &FailoverReport, own:
                 .filter(|cluster| *cluster != own && matches!(TARGET.get(), Some(CliTarget::Context(_))));
             let remedy = other.map_or_else(
                 || remedy.clone(),
-                |other| CliTarget::Context(format!("{CONTEXT_OF}{other}")).add_to(remedy),
+                |other| CliTarget::Context(format!("{CONTEXT_OF}{other}")).add_to_commands(remedy),
             );
             lines.extend([
-                format!("✗ {}", summary(call)),
+                format!("✗ {}", describe_call(call)),
                 format!("    {}: {}", step.name, step.text),
                 format!("    mend it: {remedy}"),
             ]);

@@ -12,7 +12,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::value::time::UnixMillis;
 
 use super::{failed, gateways, read, write};
-use crate::asker::confirmed;
+use crate::asker::ask_confirmation;
 use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
@@ -58,7 +58,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         return Err(refused(format!("it asks another root: {asked}, and this is {own}")));
     }
     notify(summary(&root, &requests));
-    if !args.yes && !confirmed("Sign?")? {
+    if !args.yes && !ask_confirmation("Sign?")? {
         return Err(CliError::Failed("nothing was signed".to_owned()));
     }
     let sign = |asking: &GatewayRequests| sign(&root, asking).map_err(|error| refused(error.to_string()));

@@ -64,7 +64,7 @@ impl Applier {
         self.apply(json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })).await?;
         for definition in documents(chart::CRDS)? {
             let object = read(definition.clone())?;
-            let known = self.api(&reference(&object)).await?.get_metadata_opt(&object.name_any()).await;
+            let known = self.api_for(&object_ref(&object)).await?.get_metadata_opt(&object.name_any()).await;
             let known = known.map_err(|error| failed("cannot look for resource definitions", &error))?;
             // Other software may have installed the CRD. Without the label, its release is unknown, so it is left
             // alone.
@@ -86,7 +86,7 @@ impl Applier {
     }
 
     /// Returns the operator's stored settings.
-    pub(super) async fn settings(&self) -> Result<ValueOverrides, CliError> {
+    pub(super) async fn stored_settings(&self) -> Result<ValueOverrides, CliError> {
         self.entry(SETTINGS).await?.map_or_else(|| ValueOverrides::load(&[]), |json| ValueOverrides::former(&json))
     }
 
@@ -101,7 +101,7 @@ impl Applier {
         for document in documents(&release.rendered)? {
             applied.insert(self.apply(document).await?);
         }
-        for gone in self.installed().await?.difference(&applied) {
+        for gone in self.installed_objects().await?.difference(&applied) {
             self.delete(gone).await?;
         }
         let metadata = json!({ "name": INSTALL, "namespace": NAMESPACE });
@@ -117,7 +117,7 @@ impl Applier {
 
     /// Deletes everything that [`apply_release`](Self::apply_release) wrote.
     pub(super) async fn delete_chart(&mut self) -> Result<(), CliError> {
-        for object in self.installed().await? {
+        for object in self.installed_objects().await? {
             self.delete(&object).await?;
         }
         let deleted = self.inventory().delete_opt(INSTALL, &DeleteParams::default()).await;
@@ -129,7 +129,7 @@ impl Applier {
     }
 
     /// The objects that the last installation wrote.
-    async fn installed(&self) -> Result<BTreeSet<ObjectRef>, CliError> {
+    async fn installed_objects(&self) -> Result<BTreeSet<ObjectRef>, CliError> {
         let list = self.entry(OBJECTS).await?;
         Ok(list.and_then(|list| serde_json::from_str(&list).ok()).unwrap_or_default())
     }
@@ -160,8 +160,8 @@ impl Applier {
     /// Writes one object. Returns its state before and after.
     async fn write(&mut self, object: Value) -> Result<(ObjectRef, Option<Value>, Value), CliError> {
         let object = read(object)?;
-        let reference = reference(&object);
-        let (api, name) = (self.api(&reference).await?, &reference.name);
+        let reference = object_ref(&object);
+        let (api, name) = (self.api_for(&reference).await?, &reference.name);
         let to_error = |error| failed(format_args!("cannot apply {} {name}", reference.kind), &error);
         let before = api.get_opt(name).await.map_err(to_error)?;
         let applied =
@@ -169,17 +169,18 @@ impl Applier {
         Ok((reference, before.map(content), content(applied)))
     }
 
-    async fn delete(&mut self, gone: &ObjectRef) -> Result<(), CliError> {
-        let ObjectRef { kind, name, .. } = gone;
+    async fn delete(&mut self, obsolete: &ObjectRef) -> Result<(), CliError> {
+        let ObjectRef { kind, name, .. } = obsolete;
         let to_error = |error| failed(format_args!("cannot delete {kind} {name}"), &error);
-        let deleted = self.api(gone).await?.delete_opt(name, &DeleteParams::default()).await.map_err(to_error)?;
+        let deleted =
+            self.api_for(obsolete).await?.delete_opt(name, &DeleteParams::default()).await.map_err(to_error)?;
         if deleted.is_some() {
             notify(format_args!("deleted {kind} {name}"));
         }
         Ok(())
     }
 
-    async fn api(&mut self, object: &ObjectRef) -> Result<Api<DynamicObject>, CliError> {
+    async fn api_for(&mut self, object: &ObjectRef) -> Result<Api<DynamicObject>, CliError> {
         let gvk = &GroupVersionKind::gvk(&object.group, &object.version, &object.kind);
         let key = (gvk.api_version(), gvk.kind.clone());
         if !self.kinds.contains_key(&key) {
@@ -211,7 +212,7 @@ fn read(object: Value) -> Result<DynamicObject, CliError> {
         .map_err(|error| CliError::Failed(format!("the chart has an invalid object: {error}")))
 }
 
-fn reference(object: &DynamicObject) -> ObjectRef {
+fn object_ref(object: &DynamicObject) -> ObjectRef {
     let types = object.types.clone().unwrap_or_default();
     let (group, version) = types.api_version.split_once('/').unwrap_or(("", &types.api_version));
     ObjectRef {

@@ -2,7 +2,7 @@
 //!
 //! The templates use only three constructs: `{{ .Values.a.b | toJson }}`, with one or two `toJson`; a file, as in `{{
 //! .Files.Get "F" | fromYaml | toJson }}`; and the whole lines `{{- if CONDITION }}` and `{{- end }}`, with the
-//! conditions of [`holds`]. JSON is valid YAML, so the result equals Helm's.
+//! conditions of [`evaluate_condition`]. JSON is valid YAML, so the result equals Helm's.
 
 use serde_json::Value;
 
@@ -37,7 +37,7 @@ const FILES: [(&str, &str); 4] = [
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns the container image of this release. `just release` sets the image registry at compile time.
-pub(super) fn image() -> String {
+pub(super) fn release_image() -> String {
     match option_env!("ISTHMUS_REGISTRY").unwrap_or_default() {
         "" => format!("isthmus:{VERSION}"),
         registry => format!("{registry}/isthmus:{VERSION}"),
@@ -45,7 +45,7 @@ pub(super) fn image() -> String {
 }
 
 /// Returns the command that upgrades a Helm release to the packaged chart of this version.
-pub(super) fn helm_upgrade(release: &str) -> String {
+pub(super) fn helm_upgrade_command(release: &str) -> String {
     format!("helm upgrade {release} isthmus-{VERSION}.tgz")
 }
 
@@ -69,7 +69,7 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
     for line in template.lines() {
         let unknown = || UnknownTemplate(line.to_owned());
         if let Some(condition) = line.strip_prefix("{{- if ").and_then(|rest| rest.strip_suffix(" }}")) {
-            open.push(holds(condition, values).ok_or_else(unknown)?);
+            open.push(evaluate_condition(condition, values).ok_or_else(unknown)?);
         } else if line == "{{- end }}" {
             open.pop().ok_or_else(unknown)?;
         } else if open.iter().all(|wanted| *wanted) {
@@ -81,7 +81,7 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
 }
 
 /// Evaluates a template's `if` condition. Returns `None` if its syntax is not supported.
-fn holds(condition: &str, values: &Value) -> Option<bool> {
+fn evaluate_condition(condition: &str, values: &Value) -> Option<bool> {
     // The fields of `config` are optional. Any other value has a default.
     let value = |path: &str| find(values, path).or(path.starts_with(".Values.config.").then_some(&Value::Null));
     let text = |quoted| serde_json::from_str::<&str>(quoted).ok();

@@ -31,7 +31,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{causes, client, current_context, progress};
+use super::{client, current_context, format_error_chain, progress};
 use crate::advice::with_target_flags;
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::{CliError, Output, notify, print, problem};
@@ -78,12 +78,12 @@ struct CheckFinding {
     remedy: String,
 }
 
-fn broken(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
+fn error_finding(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
     CheckFinding { severity: ProblemSeverity::Error, what: what.into(), remedy: remedy.into() }
 }
 
-fn warning(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
-    CheckFinding { severity: ProblemSeverity::Warning, ..broken(what, remedy) }
+fn warning_finding(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
+    CheckFinding { severity: ProblemSeverity::Warning, ..error_finding(what, remedy) }
 }
 
 pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
@@ -100,13 +100,15 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             };
             let checked = isthmus_sources::check(path, &options);
             let checked = checked.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))?;
-            let finding =
-                |problem: &Problem| CheckFinding { severity: problem.severity, ..broken(problem.to_string(), "") };
+            let finding = |problem: &Problem| CheckFinding {
+                severity: problem.severity,
+                ..error_finding(problem.to_string(), "")
+            };
             let mut findings: Vec<CheckFinding> = checked.problems.iter().map(finding).collect();
             if context.is_some() {
                 let client = client(context).await.map_err(CliError::Failed)?;
-                findings.extend(definitions::missing(&client, &checked.kinds).await?);
-                findings.extend(references::missing(&client, &checked.references).await?);
+                findings.extend(definitions::find_missing_crds(&client, &checked.kinds).await?);
+                findings.extend(references::find_missing_targets(&client, &checked.references).await?);
             } else if output == Output::Table {
                 definitions::commands(&checked.kinds).for_each(notify);
             }
@@ -133,7 +135,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             print(&format!("{:#}\n", json!({ "findings": findings, "not_checked": foreign, "platform": platform })))?
         }
         Output::Table if findings.is_empty() => print("ok\n")?,
-        Output::Table => print(&with_target_flags(&findings.iter().map(line).collect::<String>()))?,
+        Output::Table => print(&with_target_flags(&findings.iter().map(format_finding).collect::<String>()))?,
     }
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     match (count(ProblemSeverity::Error), count(ProblemSeverity::Warning)) {
@@ -148,11 +150,11 @@ async fn preflight(client: &Client) -> Result<Vec<CheckFinding>, CliError> {
 }
 
 /// Checks whether a cluster is fit for an installation. Prints the findings, and fails if one is an error.
-pub(super) async fn before_installation(client: &Client) -> Result<(), CliError> {
+pub(super) async fn run_preinstall_checks(client: &Client) -> Result<(), CliError> {
     let mut findings = preflight(client).await?;
-    findings.extend(KubePlatform::detect(client).await.and_then(|platform| platform.hint()));
+    findings.extend(KubePlatform::detect(client).await.and_then(|platform| platform.chart_values_warning()));
     let broken = findings.iter().any(|finding| finding.severity == ProblemSeverity::Error);
-    let text: String = findings.iter().map(line).collect();
+    let text: String = findings.iter().map(format_finding).collect();
     if broken {
         return Err(CliError::Failed(format!("Isthmus cannot be installed in this cluster:\n{}", text.trim_end())));
     }
@@ -162,7 +164,7 @@ pub(super) async fn before_installation(client: &Client) -> Result<(), CliError>
     Ok(())
 }
 
-fn line(CheckFinding { severity, what, remedy }: &CheckFinding) -> String {
+fn format_finding(CheckFinding { severity, what, remedy }: &CheckFinding) -> String {
     let severity = if *severity == ProblemSeverity::Error { "error" } else { "warning" };
     let remedy = if remedy.is_empty() { String::new() } else { format!("\n  {remedy}") };
     format!("{severity}: {what}{remedy}\n")
@@ -190,30 +192,31 @@ impl Installation {
         let sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), NAMESPACE);
         let set = sets.get_opt(progress::GATEWAYS).await;
         let Some(set) = set.map_err(|error| super::failed("cannot read the installation", &error))? else {
-            return Ok(vec![broken("Isthmus is not installed in this cluster", "isthmus install --help")]);
+            return Ok(vec![error_finding("Isthmus is not installed in this cluster", "isthmus install --help")]);
         };
         let mut findings = Vec::new();
-        let image = progress::image(&set).unwrap_or_default();
+        let image = progress::gateway_image(&set).unwrap_or_default();
         if !progress::is_complete(&set) {
             let status = set.status.unwrap_or_default();
             let ready = status.ready_replicas.unwrap_or(0);
             let what = format!("{ready} of {} gateways are ready, or a change is not complete", status.replicas);
-            findings.push(broken(what, format!("kubectl --context {} -n {NAMESPACE} describe pods", self.context)));
+            findings
+                .push(error_finding(what, format!("kubectl --context {} -n {NAMESPACE} describe pods", self.context)));
         }
-        findings.extend(stranded::gateways(&self.client, &self.context).await);
-        findings.extend(self.federation().await?);
-        findings.extend(self.names().await);
-        findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
-        findings.extend(self.webhook().await);
+        findings.extend(stranded::check_gateways(&self.client, &self.context).await);
+        findings.extend(self.check_federation().await?);
+        findings.extend(self.check_dns_lookup().await);
+        findings.extend(certificates::check_listeners(&self.client, SystemTime::now()).await);
+        findings.extend(self.check_webhook().await);
         if let Some(missing) = self.check_node_agents().await {
             findings.push(missing);
             findings.extend(admission::check_tolerations(&self.client, NODE_AGENT).await);
         }
         findings.extend(cilium::check(&self.client, &self.install()).await);
         findings.extend(admission::check_duplicate_selectors(&self.client, NAMESPACE).await);
-        findings.extend(other_importer(&self.client).await);
+        findings.extend(detect_other_mcs_controller(&self.client).await);
 
-        findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
+        findings.extend(self.check_pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
         Ok(findings)
     }
 
@@ -222,15 +225,15 @@ impl Installation {
     }
 
     /// Checks the federation's status as a gateway reports it.
-    async fn federation(&self) -> Result<Vec<CheckFinding>, CliError> {
+    async fn check_federation(&self) -> Result<Vec<CheckFinding>, CliError> {
         let status: Status = match self.ask("/v1/status").await {
             Ok(status) => status,
-            Err(error) => return Ok(vec![broken(error.to_string(), "")]),
+            Err(error) => return Ok(vec![error_finding(error.to_string(), "")]),
         };
         let ask = |command: &str| format!("isthmus --context {} {command}", self.context);
         let mut findings = match (self.ask("/v1/ca").await, self.ask("/v1/ca/requests").await) {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
-            (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry show"))],
+            (Err(error), _) | (_, Err(error)) => vec![error_finding(error.to_string(), ask("registry show"))],
         };
         findings.extend(problems::to_findings(
             &problem::fetch_all(&self.gateway, Some(&self.context)).await?,
@@ -242,7 +245,7 @@ impl Installation {
                 format!("fewer than {VOTERS_MIN} clusters vote in the registry, and no backups of it are written");
             let keygen = "isthmus backup create-key --out backup.key";
             let schedule = format!("{} --set config.backup.recipient=\"$({keygen})\"", self.install());
-            findings.extend((!self.has_backups().await).then(|| warning(what, schedule)));
+            findings.extend((!self.has_backups().await).then(|| warning_finding(what, schedule)));
         }
         Ok(findings)
     }
@@ -253,7 +256,7 @@ impl Installation {
     }
 
     /// Has a gateway look up a name of the federation, as any pod would.
-    async fn names(&self) -> Option<CheckFinding> {
+    async fn check_dns_lookup(&self) -> Option<CheckFinding> {
         let lookup: NameLookup = self.ask("/v1/names").await.ok()?;
         let what = format!("pods cannot look up names of other clusters' services: {}", lookup.failure?);
         let config: Value = self.ask("/v1/config").await.unwrap_or_default();
@@ -261,14 +264,15 @@ impl Installation {
         let dns = ClusterDns::new(self.client.clone());
         if dns.is_loading(gateways_do).await {
             let what = format!("the cluster's DNS is being set up for {ZONE}, which usually takes a minute or two");
-            return Some(warning(what, "nothing to do: check again in two minutes"));
+            return Some(warning_finding(what, "nothing to do: check again in two minutes"));
         }
         Some(match dns.remedy(&self.context, gateways_do).await {
-            Ok(None) => {
-                warning(what, "the zone is in the configuration of the cluster's DNS: see its logs, and the gateways'")
-            }
-            Ok(Some(remedy)) => broken(what, remedy),
-            Err(reason) => broken(what, reason),
+            Ok(None) => warning_finding(
+                what,
+                "the zone is in the configuration of the cluster's DNS: see its logs, and the gateways'",
+            ),
+            Ok(Some(remedy)) => error_finding(what, remedy),
+            Err(reason) => error_finding(what, reason),
         })
     }
 
@@ -277,7 +281,7 @@ impl Installation {
         let context = &self.context;
         match &self.release {
             Some(release) => {
-                let upgrade = super::chart::helm_upgrade(release);
+                let upgrade = super::chart::helm_upgrade_command(release);
                 format!("{upgrade} --kube-context {context} --namespace {NAMESPACE} --reset-then-reuse-values")
             }
             None => format!("isthmus install --context {context}"),
@@ -285,10 +289,10 @@ impl Installation {
     }
 
     /// Tests the webhook with a dry-run creation of a pod.
-    async fn webhook(&self) -> Option<CheckFinding> {
+    async fn check_webhook(&self) -> Option<CheckFinding> {
         let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
         if let Ok(None) = webhooks.get_opt(WEBHOOK).await {
-            return Some(broken("new pods get no sidecar: the webhook is not installed", self.install()));
+            return Some(error_finding("new pods get no sidecar: the webhook is not installed", self.install()));
         }
         let pod = json!({
             "metadata": { "generateName": "isthmus-check-", "labels": { INJECT_LABEL: "enabled" } },
@@ -300,12 +304,15 @@ impl Installation {
         let is_injected = |pod: &Pod| pod.labels().get(SIDECAR_LABEL) == Some(&INBOUND_PORT.to_string());
         match created {
             Ok(pod) if is_injected(&pod) => None,
-            Ok(_) => Some(broken("new pods get no sidecar: the webhook was not asked", self.install())),
+            Ok(_) => Some(error_finding("new pods get no sidecar: the webhook was not asked", self.install())),
             // The user lacks the permission, or Pod Security forbids sidecars in this namespace.
             Err(kube::Error::Api(status)) if status.is_forbidden() => {
-                Some(warning(format!("cannot try whether new pods get a sidecar: {}", status.message), ""))
+                Some(warning_finding(format!("cannot try whether new pods get a sidecar: {}", status.message), ""))
             }
-            Err(error) => Some(broken(format!("new pods with a sidecar cannot be created: {}", causes(&error)), "")),
+            Err(error) => Some(error_finding(
+                format!("new pods with a sidecar cannot be created: {}", format_error_chain(&error)),
+                "",
+            )),
         }
     }
 }
@@ -317,7 +324,7 @@ async fn installed_config(client: &Client) -> Option<Value> {
 }
 
 /// Detects another controller of the Multi-Cluster Services API.
-async fn other_importer(client: &Client) -> Option<CheckFinding> {
+async fn detect_other_mcs_controller(client: &Client) -> Option<CheckFinding> {
     let group = discovery::group(client, MCS_GROUP).await.ok()?;
     let (resource, _) = group.recommended_kind("ServiceImport")?;
     let imports: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
@@ -326,5 +333,5 @@ async fn other_importer(client: &Client) -> Option<CheckFinding> {
     // kubectl is no controller: users may annotate ServiceImports.
     let other = writers.into_iter().find(|writer| *writer != MANAGER && !writer.starts_with("kubectl"))?;
     let what = format!("{other:?} writes ServiceImports too: each undoes what the other one writes");
-    Some(warning(what, "remove one of the two controllers of the Multi-Cluster Services API"))
+    Some(warning_finding(what, "remove one of the two controllers of the Multi-Cluster Services API"))
 }

@@ -84,7 +84,7 @@ pub(crate) struct Args {
     /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
     #[arg(long, value_name = "PATH=VALUE")]
     set: Vec<String>,
-    /// Print the objects and change nothing; values with federation, cluster and locality need no cluster
+    /// Print the objects and change nothing; works offline if the values set federation, cluster and locality
     #[arg(long, conflicts_with_all = ["root", "root_cert"])]
     dry_run: bool,
     /// How long the gateways may take to become ready
@@ -94,7 +94,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
     let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
-    let given = settings(&args)?;
+    let given = overrides_from_args(&args)?;
     // A dry run with all required values needs no cluster, for example in a pipeline that renders manifests for git.
     let is_complete = args.dry_run && context.is_none() && via.is_none() && given.config("locality").is_some();
     if is_complete && !is_installed_here(&given).await {
@@ -103,7 +103,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let client = client(context).await.map_err(CliError::Failed)?;
 
     if !args.dry_run {
-        check_owner(&client, chart::helm_upgrade).await?;
+        check_owner(&client, chart::helm_upgrade_command).await?;
     }
     let mut applier = Applier::new(client.clone());
     let mut settings = with_installed_settings(given, &applier).await?;
@@ -135,7 +135,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     }
     let is_running = is_running(&client).await?;
     if !is_running {
-        check::before_installation(&client).await?;
+        check::run_preinstall_checks(&client).await?;
     }
     if !is_running && via.is_none() && values["config"]["found"] != true && !has_token(&client).await? {
         return Err(CliError::Usage(format!(
@@ -181,9 +181,9 @@ impl Args {
 /// operator who upgrades may not expect.
 async fn with_installed_settings(given: ValueOverrides, applier: &Applier) -> Result<ValueOverrides, CliError> {
     let keeps_image = given.get("image").is_none();
-    let settings = applier.settings().await?.with(given);
+    let settings = applier.stored_settings().await?.with(given);
     if let Some(image) = settings.image_of_other_release().filter(|_| keeps_image) {
-        let own = chart::image();
+        let own = chart::release_image();
         notify(format_args!("the image stays {image}: to upgrade, name another with --image, such as {own}"));
     }
     Ok(settings)
@@ -192,7 +192,7 @@ async fn with_installed_settings(given: ValueOverrides, applier: &Applier) -> Re
 /// Whether the current context's cluster answers, and has the installation that `given` describes.
 async fn is_installed_here(given: &ValueOverrides) -> bool {
     let Ok(client) = client(None).await else { return false };
-    let stored = async { Applier::new(client).settings().await.ok() };
+    let stored = async { Applier::new(client).stored_settings().await.ok() };
     let stored = tokio::time::timeout(SETTINGS_READ_TIMEOUT, stored).await.ok().flatten();
     stored.is_some_and(|stored| ["federation", "cluster"].iter().all(|name| stored.config(name) == given.config(name)))
 }
@@ -246,7 +246,7 @@ async fn put_into_effect(
     ))
 }
 
-fn settings(args: &Args) -> Result<ValueOverrides, CliError> {
+fn overrides_from_args(args: &Args) -> Result<ValueOverrides, CliError> {
     let mut settings = ValueOverrides::load(&args.values)?;
     let named = [
         ("config.federation", args.federation.as_ref().map(ToString::to_string)),

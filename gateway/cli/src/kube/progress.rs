@@ -64,7 +64,7 @@ pub(super) async fn delete_unready(client: &Client) -> Result<(), CliError> {
 }
 
 /// Returns the gateways' image, which new sidecars get too.
-pub(super) fn image(set: &StatefulSet) -> Option<String> {
+pub(super) fn gateway_image(set: &StatefulSet) -> Option<String> {
     set.spec.as_ref()?.template.spec.as_ref()?.containers.first()?.image.clone()
 }
 

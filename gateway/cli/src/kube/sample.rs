@@ -53,7 +53,7 @@ enum SampleService {
 
 impl SampleService {
     /// Returns the service's name, and those of the services that it calls.
-    fn names(self) -> (&'static str, &'static [&'static str]) {
+    fn name_and_callees(self) -> (&'static str, &'static [&'static str]) {
         match self {
             Self::Productpage => ("productpage", &["reviews", "details"]),
             Self::Reviews => ("reviews", &["ratings"]),
@@ -62,8 +62,8 @@ impl SampleService {
         }
     }
 
-    fn manifests(self, cluster: &str, image: &str) -> String {
-        let (name, callees) = self.names();
+    fn render_manifests(self, cluster: &str, image: &str) -> String {
+        let (name, callees) = self.name_and_callees();
         let own = [format!("--service={name}"), format!("--cluster={cluster}"), "--listen=[::]:9080".to_owned()];
         let calls = callees.iter().map(|name| format!("--calls={name}=http://{name}.shop.svc.clusterset.local:9080/"));
         let args: Vec<String> = ["sample-app".to_owned()].into_iter().chain(own).chain(calls).collect();
@@ -78,7 +78,7 @@ pub(crate) async fn run(asker: &Asker, context: Option<&str>, args: Args) -> Res
     let image = match (args.image, context) {
         (Some(image), _) => image,
         (None, Some(context)) => installed_image(context).await?,
-        (None, None) => chart::image(),
+        (None, None) => chart::release_image(),
     };
     let cluster = match (args.cluster, context) {
         (Some(cluster), _) => cluster.to_string(),
@@ -87,7 +87,7 @@ pub(crate) async fn run(asker: &Asker, context: Option<&str>, args: Args) -> Res
     };
     let is_wanted = |service: &&SampleService| args.services.is_empty() || args.services.contains(service);
     let services = SampleService::value_variants().iter().filter(is_wanted);
-    let documents: Vec<String> = services.map(|service| service.manifests(&cluster, &image)).collect();
+    let documents: Vec<String> = services.map(|service| service.render_manifests(&cluster, &image)).collect();
     print(&format!("{NAMESPACE_MANIFEST}---\n{}", documents.join("---\n")))
 }
 
@@ -96,7 +96,7 @@ async fn installed_image(context: &str) -> Result<String, CliError> {
     let set = Api::<StatefulSet>::namespaced(client, NAMESPACE).get_opt(progress::GATEWAYS).await;
     let set = set.map_err(|error| failed("cannot read the installation", &error))?;
     let missing = || CliError::Failed(format!("Isthmus is not installed in {context}: run `isthmus install` first"));
-    set.as_ref().and_then(progress::image).ok_or_else(missing)
+    set.as_ref().and_then(progress::gateway_image).ok_or_else(missing)
 }
 
 #[cfg(test)]
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn image_with_yaml_syntax_is_escaped_in_the_manifest() {
         let image = "a: b\n# ${NAME} \"c\"";
-        let text = SampleService::Reviews.manifests("us-west", image);
+        let text = SampleService::Reviews.render_manifests("us-west", image);
         let objects: Vec<Value> = text.split("---\n").map(|text| serde_saphyr::from_str(text).expect("YAML")).collect();
         let container = &objects[1]["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["image"], image);

@@ -188,7 +188,7 @@ impl ValueOverrides {
     pub(super) fn checked(mut self) -> Result<Value, CliError> {
         prune(&mut self.0);
         let mut values: Value = serde_saphyr::from_str(chart::VALUES).map_err(|error| bad("values.yaml", &error))?;
-        values["image"] = chart::image().into();
+        values["image"] = chart::release_image().into();
         merge(&mut values, self.0);
         let values: ChartValues = serde_json::from_value(values).map_err(|error| bad("values", &error))?;
         let config = Value::Object(values.config.clone()).to_string();
@@ -257,7 +257,7 @@ mod tests {
         next.assign("eastWest.annotations.example\\.com/kind=nlb").expect("an assignment");
         let values = ValueOverrides::former(&former).expect("JSON").with(next).checked().expect("valid");
         assert_eq!((&values["replicas"], &values["eastWest"]["type"]), (&3.into(), &"LoadBalancer".into()));
-        assert_eq!(values["image"], chart::image());
+        assert_eq!(values["image"], chart::release_image());
         assert_eq!(values["eastWest"]["annotations"]["example.com/kind"], "nlb");
     }
 

@@ -24,7 +24,7 @@ use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{causes, client};
+use super::{client, format_error_chain};
 use crate::client::{AdminConnection, handshake};
 use crate::{CliError, notify};
 
@@ -100,7 +100,10 @@ fn to_error(error: kube::Error) -> io::Error {
         }
         _ => false,
     };
-    io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
+    io::Error::new(
+        if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other },
+        format_error_chain(&error),
+    )
 }
 
 /// Opens a tunnel to a gateway pod, and verifies that the gateway responds. The API server accepts the WebSocket before

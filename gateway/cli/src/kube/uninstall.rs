@@ -80,7 +80,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     // Running gateways would write the other objects again.
     end_gateways(&client).await?;
     restore_dns(&client).await?;
-    restore(&client).await?;
+    clean_up_objects(&client).await?;
     Applier::new(client.clone()).delete_chart().await?;
     if args.purge {
         purge(&client).await?;
@@ -97,7 +97,7 @@ async fn revert_gateway_changes(client: &Client, keeps_dns: bool) -> Result<(), 
     if !keeps_dns {
         restore_dns(client).await?;
     }
-    restore(client).await
+    clean_up_objects(client).await
 }
 
 /// Takes the Lease, which stops the gateways from writing. If there is no Lease, no gateway has written yet.
@@ -116,7 +116,7 @@ async fn restore_dns(client: &Client) -> Result<(), CliError> {
 }
 
 /// Restores the status of objects, and deletes the gateways' objects.
-async fn restore(client: &Client) -> Result<(), CliError> {
+async fn clean_up_objects(client: &Client) -> Result<(), CliError> {
     // A cluster without the Gateway API also answers 404, which `delete_opt` ignores.
     let classes: Api<DynamicObject> = Api::all_with(client.clone(), &gateway_class());
     let deleted = classes.delete_opt(INGRESS, &DeleteParams::default()).await;

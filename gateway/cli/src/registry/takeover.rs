@@ -11,7 +11,7 @@ use isthmus_model::registry::takeover::Takeover;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::asker::{Asker, confirmed};
+use crate::asker::{Asker, ask_confirmation};
 use crate::client::unreadable;
 use crate::csr::failed;
 use crate::{CliError, notify};
@@ -83,13 +83,13 @@ pub(crate) struct FollowArgs {
 }
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
-    let signed = args.signed.as_deref().map(|path| read(path, "isthmus registry sign")).transpose()?;
+    let signed = args.signed.as_deref().map(|path| read_json(path, "isthmus registry sign")).transpose()?;
     let request = TakeoverRequest { signed, despite_quorum: args.despite_quorum };
     let plan = asker.client.post("/v1/registry/takeover/plan", &request).await?;
     let plan: TakeoverPlan = serde_json::from_value(plan).map_err(|error| unreadable(&error))?;
-    notify(summary(&plan));
+    notify(describe_plan(&plan));
     if let Some(out) = &args.out {
-        write(out, &plan.takeover)?;
+        write_json(out, &plan.takeover)?;
         notify(format_args!(
             "On the machine with the root's key: isthmus registry sign --root-dir DIR --takeover {} --out FILE",
             out.display()
@@ -102,13 +102,13 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         ));
     }
     require_confirmation(args.yes, "Take over?")?;
-    let answer = asker.client.at_gateway(&plan.gateway).post("/v1/registry/takeover", &request).await?;
+    let answer = asker.client.for_gateway(&plan.gateway).post("/v1/registry/takeover", &request).await?;
     asker.print(answer, |RegistryChoice { cluster }| {
         format!("{cluster} has taken the registry over, and is an administrator\n")
     })
 }
 
-fn summary(TakeoverPlan { takeover, gateway, stale_since, silent, ahead, .. }: &TakeoverPlan) -> String {
+fn describe_plan(TakeoverPlan { takeover, gateway, stale_since, silent, ahead, .. }: &TakeoverPlan) -> String {
     let Takeover { federation, cluster, revision, .. } = takeover;
     let since = stale_since.map(|since| format!("; no quorum since {}", time::moment(since))).unwrap_or_default();
     let line = |title: &str, names: &[String], advice: &str| match names {
@@ -125,7 +125,7 @@ fn summary(TakeoverPlan { takeover, gateway, stale_since, silent, ahead, .. }: &
 }
 
 pub(super) fn sign(args: &SignArgs) -> Result<(), CliError> {
-    let takeover: Takeover = read(&args.takeover, "isthmus registry takeover --out")?;
+    let takeover: Takeover = read_json(&args.takeover, "isthmus registry takeover --out")?;
     let Takeover { federation, cluster, node, revision, .. } = &takeover;
     let root =
         RootAuthority::load(&args.root_dir, federation.clone()).map_err(|error| failed(&args.root_dir, error))?;
@@ -139,12 +139,12 @@ pub(super) fn sign(args: &SignArgs) -> Result<(), CliError> {
         "Node {node} of {cluster} takes {federation} over at revision {revision}. {cluster} becomes an administrator."
     ));
     require_confirmation(args.yes, "Sign?")?;
-    write(&args.out, &root.sign_takeover(takeover).map_err(|error| failed(&args.root_dir, error))?)?;
+    write_json(&args.out, &root.sign_takeover(takeover).map_err(|error| failed(&args.root_dir, error))?)?;
     notify(format_args!("At the gateway: isthmus registry takeover --signed {}", args.out.display()));
     Ok(())
 }
 
-pub(super) async fn follow(asker: &Asker, FollowArgs { cluster, yes }: FollowArgs) -> Result<(), CliError> {
+pub(super) async fn follow_registry(asker: &Asker, FollowArgs { cluster, yes }: FollowArgs) -> Result<(), CliError> {
     notify(format_args!(
         "This cluster gives up its registry, and trusts the roots, members and administrators of {cluster}.\n\
          Its fences and revocations stay in force if it is a keeper or an administrator there, except those against {cluster}."
@@ -155,7 +155,7 @@ pub(super) async fn follow(asker: &Asker, FollowArgs { cluster, yes }: FollowArg
 }
 
 fn require_confirmation(yes: bool, question: &str) -> Result<(), CliError> {
-    if yes || confirmed(question)? {
+    if yes || ask_confirmation(question)? {
         Ok(())
     } else {
         Err(CliError::Failed("not confirmed: nothing was done".to_owned()))
@@ -163,7 +163,7 @@ fn require_confirmation(yes: bool, question: &str) -> Result<(), CliError> {
 }
 
 /// Reads a JSON file that `command` has written. Ignores a byte order mark, which an editor may have added.
-fn read<T: DeserializeOwned>(path: &Path, command: &str) -> Result<T, CliError> {
+fn read_json<T: DeserializeOwned>(path: &Path, command: &str) -> Result<T, CliError> {
     let mut text = String::new();
     fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text))
@@ -172,7 +172,7 @@ fn read<T: DeserializeOwned>(path: &Path, command: &str) -> Result<T, CliError> 
         .map_err(|error| failed(path, format_args!("not a valid output file of `{command}`: {error}")))
 }
 
-fn write(path: &Path, content: &impl Serialize) -> Result<(), CliError> {
+fn write_json(path: &Path, content: &impl Serialize) -> Result<(), CliError> {
     let text = serde_json::to_string_pretty(content).map_err(|error| failed(path, error))?;
     fs::write(path, text + "\n").map_err(|error| failed(path, error))
 }

@@ -224,9 +224,11 @@ mod tests {
         let expected = "service: shop/db\nports: {tcp: 5432, http: 80}\ninstances: [\"10.0.7.1\",\"fd00::1\"]\nsidecar: true\nexport: false\n";
         let args = "shop/db --port tcp=5432 --port http=80 --at 10.0.7.1 --at fd00::1 --sidecar --private";
         assert_eq!(written(args).as_deref(), Ok(expected));
-        for (args, why) in
-            [("reviews --port 0", "no port"), ("reviews --port 1 --port 2", "need names"), ("a/b/c --port 1", "a/b/c")]
-        {
+        for (args, why) in [
+            ("reviews --port 0", "not a port"),
+            ("reviews --port 1 --port 2", "need names"),
+            ("a/b/c --port 1", "a/b/c"),
+        ] {
             assert!(written(args).expect_err(args).contains(why), "{args}");
         }
     }

@@ -17,8 +17,8 @@ use serde_json::json;
 use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY, GATEWAY_USER};
 use super::{
-    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, carry_out, is_marked,
-    redirection, show_start, start, value_of, with_value,
+    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, execute_or_print,
+    is_marked, redirection, show_start, start, with_value, yaml_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{CliError, notify};
@@ -102,12 +102,12 @@ impl GatewaySetup {
 
     /// Plans the users, the systemd units, and the configuration in `file`. Preserves the operator's edits to that
     /// file.
-    fn plan(&self, file: &Path) -> Result<SetupPlan, CliError> {
+    fn plan_setup(&self, file: &Path) -> Result<SetupPlan, CliError> {
         let mut plan = SetupPlan::default();
-        let program = GATEWAY.prepare(&mut plan)?;
+        let program = GATEWAY.plan_installation(&mut plan)?;
         plan.create_directory(file.with_file_name("manifests"));
         let mut config = fs::read_to_string(file).ok().filter(|_| is_marked(file)).unwrap_or_else(|| self.config());
-        let former: Option<IpNet> = value_of(&config, "vip_range");
+        let former: Option<IpNet> = yaml_value(&config, "vip_range");
         if former != Some(self.vip_range) {
             // Delete the route of the former range here, because the unit removes only the route of the current range.
             former
@@ -116,7 +116,7 @@ impl GatewaySetup {
             config = with_value(&config, "vip_range", &self.vip_range.to_string());
         }
         if self.is_redirected {
-            let port = value_of(&config, "vip_port").unwrap_or(VIP_PORT);
+            let port = yaml_value(&config, "vip_port").unwrap_or(VIP_PORT);
             config = with_value(&config, "vip_port", &port.to_string());
             let redirect = format!("{} proxy redirect --gateway-port {port}", program.display());
             redirection::plan_unit(
@@ -151,13 +151,13 @@ impl GatewaySetup {
 }
 
 /// Reads a top-level value of the configuration of this machine's gateway.
-fn setting<T: DeserializeOwned>(key: &str) -> Option<T> {
-    value_of(&fs::read_to_string(Path::new(DIRECTORY).join(CONFIG)).ok()?, key)
+fn read_setting<T: DeserializeOwned>(key: &str) -> Option<T> {
+    yaml_value(&fs::read_to_string(Path::new(DIRECTORY).join(CONFIG)).ok()?, key)
 }
 
 /// Returns the addresses of this machine's gateway.
 pub(super) fn configured_addresses() -> ConfiguredAddresses {
-    ConfiguredAddresses { own: setting("address"), vip_range: setting("vip_range") }
+    ConfiguredAddresses { own: read_setting("address"), vip_range: read_setting("vip_range") }
 }
 
 pub(super) fn run(args: Args) -> Result<(), CliError> {
@@ -168,7 +168,8 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         return Err(CliError::Failed(text));
     }
     let token = args.join.as_ref().map(|token| token.read("--join")).transpose()?;
-    let MachineAddresses { own: address, vip_range } = args.common.addresses(configured_addresses(), token.as_ref())?;
+    let MachineAddresses { own: address, vip_range } =
+        args.common.choose_addresses(configured_addresses(), token.as_ref())?;
     let (federation, cluster) = membership(&args, token.as_ref())?;
     let locality = match args.locality {
         Some(locality) => locality,
@@ -197,14 +198,14 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         upstreams,
     };
 
-    let mut plan = gateway.plan(&config)?;
+    let mut plan = gateway.plan_setup(&config)?;
     if let Some(token) = &token {
         plan.write_secret(directory.join(TOKEN), format!("{token}\n"), GATEWAY_USER);
     }
     let drop_in = Path::new(UNITS).join(format!("{UNIT}.d/{DROP_IN}"));
     plan.write(&drop_in, gateway.drop_in());
     plan.run(["systemctl", "daemon-reload"]);
-    if carry_out(&plan, args.common.dry_run)? {
+    if execute_or_print(&plan, args.common.dry_run)? {
         start(UNIT, SocketAddr::new(address, READINESS))?;
     } else {
         show_start(UNIT)?;
@@ -219,10 +220,10 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     // A run without arguments repeats an earlier setup, which may have used --no-dns.
     let is_repeated = args.federation.is_none() && !joins;
     // DNS is configured last, because the gateway must be running to answer.
-    let left = if args.common.no_dns || is_repeated { None } else { resolver.wire(&mut names, &[dns]) };
-    if carry_out(&names, args.common.dry_run)? {
+    let left = if args.common.no_dns || is_repeated { None } else { resolver.plan_dns_setup(&mut names, &[dns]) };
+    if execute_or_print(&names, args.common.dry_run)? {
         notify(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
-        if let Some(port) = setting::<u16>("vip_port") {
+        if let Some(port) = read_setting::<u16>("vip_port") {
             notify(format_args!("a firewall on this machine has to open port {port} for clients without a sidecar"));
         }
         left.into_iter().for_each(|left| notify(format_args!("DNS is left as it is: {left}")));
@@ -236,11 +237,15 @@ fn membership(args: &Args, token: Option<&BearerToken>) -> Result<(FederationDom
     let federation = token
         .map(|token| token.federation.clone())
         .or_else(|| args.federation.clone())
-        .or_else(|| setting("federation"));
-    let cluster =
-        args.cluster.clone().or_else(|| token.and_then(|token| token.cluster.clone())).or_else(|| setting("cluster"));
-    let missing =
-        |flag: &str| CliError::Usage(format!("{flag} is missing: pass it, or use --join with a token that contains the name"));
+        .or_else(|| read_setting("federation"));
+    let cluster = args
+        .cluster
+        .clone()
+        .or_else(|| token.and_then(|token| token.cluster.clone()))
+        .or_else(|| read_setting("cluster"));
+    let missing = |flag: &str| {
+        CliError::Usage(format!("{flag} is missing: pass it, or use --join with a token that contains the name"))
+    };
     Ok((federation.ok_or_else(|| missing("--federation"))?, cluster.ok_or_else(|| missing("--cluster"))?))
 }
 

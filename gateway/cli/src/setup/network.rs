@@ -61,19 +61,19 @@ impl MachineNetwork {
 
     /// Returns the `chosen` range or the default, or an error if that range is in use. Never picks another range
     /// automatically: all machines of a cluster need the same range, but each sees different routes.
-    pub(super) fn vip_range(&self, chosen: Option<IpNet>) -> Result<IpNet, String> {
+    pub(super) fn checked_vip_range(&self, chosen: Option<IpNet>) -> Result<IpNet, String> {
         let ranges = if self.own.is_ipv4() { &RANGES_V4[..] } else { &RANGES_V6 };
         let ranges: Vec<IpNet> = ranges.iter().map(|range| range.parse().expect("a network")).collect();
         let range = chosen.unwrap_or(ranges[0]);
-        let Some(conflict) = self.conflict(range, chosen.is_some()) else { return Ok(range) };
-        let free = ranges.iter().find(|other| self.conflict(**other, false).is_none());
+        let Some(conflict) = self.find_range_conflict(range, chosen.is_some()) else { return Ok(range) };
+        let free = ranges.iter().find(|other| self.find_range_conflict(**other, false).is_none());
         let example = free.map(|free| format!(", such as {free}")).unwrap_or_default();
         Err(format!(
             "{conflict}: give a --vip-range that your network does not use{example}, on all machines of the cluster"
         ))
     }
 
-    fn conflict(&self, range: IpNet, is_chosen: bool) -> Option<String> {
+    fn find_range_conflict(&self, range: IpNet, is_chosen: bool) -> Option<String> {
         let routers: Vec<IpAddr> = self.routes.iter().filter_map(|route| route.gateway).collect();
         let needed = [
             ("this machine's address", &[self.own][..]),
@@ -111,7 +111,7 @@ mod tests {
             gateways: vec![[10, 0, 0, 5].into()],
             routes: vec![IpRoute { dst, dev: Some(dev), gateway: gateway.parse().ok() }],
         };
-        network.vip_range(chosen.parse().ok()).map_or_else(|error| error, |range| range.to_string())
+        network.checked_vip_range(chosen.parse().ok()).map_or_else(|error| error, |range| range.to_string())
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl SystemResolver {
 
     /// Directs queries for the federation's names to these gateways, and leaves other names as they were. Returns
     /// instructions for the operator if that cannot be done here.
-    pub(super) fn wire(&self, plan: &mut SetupPlan, gateways: &[SocketAddr]) -> Option<&'static str> {
+    pub(super) fn plan_dns_setup(&self, plan: &mut SetupPlan, gateways: &[SocketAddr]) -> Option<&'static str> {
         let all = gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         match self {
             Self::Resolved { has_delegates: true } => {
@@ -107,8 +107,8 @@ impl SystemResolver {
     }
 }
 
-/// Reverts the changes of [`SystemResolver::wire`].
-pub(super) fn unwire(plan: &mut SetupPlan) {
+/// Reverts the changes of [`SystemResolver::plan_dns_setup`].
+pub(super) fn plan_dns_restore(plan: &mut SetupPlan) {
     if let Some(before) = fs::read_to_string(RESOLV_CONF).ok().and_then(|text| without_gateways(&text)) {
         plan.write(RESOLV_CONF, before);
     }
@@ -185,11 +185,11 @@ mod tests {
             [(true, "\nDomains=clusterset.local\n"), (false, "\nDomains=~clusterset.local\n")]
         {
             let mut plan = SetupPlan::default();
-            assert_eq!(SystemResolver::Resolved { has_delegates }.wire(&mut plan, &gateways), None);
+            assert_eq!(SystemResolver::Resolved { has_delegates }.plan_dns_setup(&mut plan, &gateways), None);
             let text = plan.to_string();
             assert!(text.contains("DNS=10.0.0.5:53\n") && text.contains(expected), "{text}");
         }
         let mut plan = SetupPlan::default();
-        assert!(SystemResolver::Managed.wire(&mut plan, &gateways).is_some() && plan.is_empty());
+        assert!(SystemResolver::Managed.plan_dns_setup(&mut plan, &gateways).is_some() && plan.is_empty());
     }
 }

@@ -16,8 +16,8 @@ use serde_json::json;
 use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
 use super::{
-    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, carry_out, gateway,
-    is_marked, redirection, show_start, start, value_of, with_value,
+    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, execute_or_print,
+    gateway, is_marked, redirection, show_start, start, with_value, yaml_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{Asker, CliError, client, notify};
@@ -63,9 +63,14 @@ pub(super) fn unit(name: &str) -> String {
 
 /// Returns the sidecar's configuration, preserving the operator's edits to an `earlier` configuration. A new
 /// configuration is permissive, so that existing plaintext clients keep working.
-fn config(earlier: Option<String>, workload: &WorkloadName, addresses: MachineAddresses, sources: &[IpNet]) -> String {
+fn render_config(
+    existing_config: Option<String>,
+    workload: &WorkloadName,
+    addresses: MachineAddresses,
+    sources: &[IpNet],
+) -> String {
     let (name, title, MachineAddresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
-    let config = earlier.unwrap_or_else(|| {
+    let config = existing_config.unwrap_or_else(|| {
         format!(
             "{MARK}{title}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
              token_file: {name}.token\nstate_dir: /var/lib/isthmus-sidecar/{name}\ninbound_mode: permissive\n"
@@ -85,7 +90,7 @@ fn config(earlier: Option<String>, workload: &WorkloadName, addresses: MachineAd
 }
 
 fn configured_addresses(config: &str) -> ConfiguredAddresses {
-    ConfiguredAddresses { own: value_of(config, "workload_address"), vip_range: value_of(config, "service_cidrs") }
+    ConfiguredAddresses { own: yaml_value(config, "workload_address"), vip_range: yaml_value(config, "service_cidrs") }
 }
 
 /// Returns the first line of a sidecar's configuration.
@@ -111,7 +116,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let token = args.token.as_ref().map(|token| token.read("--token")).transpose()?;
     let earlier = fs::read_to_string(&file)
         .map_or_else(|_| gateway::configured_addresses(), |config| configured_addresses(&config));
-    let addresses = args.common.addresses(earlier, token.as_ref())?;
+    let addresses = args.common.choose_addresses(earlier, token.as_ref())?;
     if let Some(other) =
         args.outbound_sources.iter().find(|network| network.addr().is_ipv4() != addresses.own.is_ipv4())
     {
@@ -120,10 +125,10 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
             addresses.own
         )));
     }
-    let (mut plan, address) = (plan(&args, &workload, &file, addresses)?, addresses.own);
+    let (mut plan, address) = (plan_setup(&args, &workload, &file, addresses)?, addresses.own);
     let token = match token {
         Some(token) => token,
-        None if args.common.dry_run => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
+        None if args.common.dry_run => return execute_or_print(&plan, true).and_then(|_| show_start(&unit(name))),
         // Keep the existing token: with another one, the sidecar would not recognize its stored certificate.
         None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
         None => own_token(asker, &workload).await?,
@@ -135,9 +140,9 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let left = match args.common.no_dns {
         true => None,
         false if gateways.is_empty() => Some("no gateway answers DNS queries of this machine"),
-        false => SystemResolver::find().wire(&mut plan, &gateways),
+        false => SystemResolver::find().plan_dns_setup(&mut plan, &gateways),
     };
-    if carry_out(&plan, args.common.dry_run)? {
+    if execute_or_print(&plan, args.common.dry_run)? {
         start(&unit, SocketAddr::new(address, METRICS_PORT))?;
         notify(format_args!("the sidecar of {workload} runs at {address}"));
         left.into_iter().for_each(|left| notify(format_args!("DNS is left as it is: {left}")));
@@ -151,10 +156,15 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// Plans the changes that do not need the token.
-fn plan(args: &Args, workload: &WorkloadName, file: &Path, addresses: MachineAddresses) -> Result<SetupPlan, CliError> {
+fn plan_setup(
+    args: &Args,
+    workload: &WorkloadName,
+    file: &Path,
+    addresses: MachineAddresses,
+) -> Result<SetupPlan, CliError> {
     let (mut plan, rules) = (SetupPlan::default(), redirection::SIDECAR_UNIT);
-    let redirect = format!("{} redirect", SIDECAR.prepare(&mut plan)?.display());
-    plan.write(file, config(fs::read_to_string(file).ok(), workload, addresses, &args.outbound_sources));
+    let redirect = format!("{} redirect", SIDECAR.plan_installation(&mut plan)?.display());
+    plan.write(file, render_config(fs::read_to_string(file).ok(), workload, addresses, &args.outbound_sources));
     let (range, ports) = (addresses.vip_range, args.port.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
     let arguments =
         format!("--to {range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER} --config {}", file.display());
@@ -216,11 +226,11 @@ mod tests {
         let workload = "shop/reviews".parse().expect("valid");
         let addresses =
             MachineAddresses { own: [10, 0, 7, 21].into(), vip_range: "10.11.0.0/16".parse().expect("valid") };
-        let first = config(None, &workload, addresses, &[]);
-        assert_eq!(config(Some(first.clone()), &workload, addresses, &[]), first);
+        let first = render_config(None, &workload, addresses, &[]);
+        assert_eq!(render_config(Some(first.clone()), &workload, addresses, &[]), first);
         let edited = first.replace("permissive", "strict") + "outbound_sources:\n- 10.88.0.0/16\nlog: debug";
-        let second = config(Some(edited), &workload, addresses, &["172.17.0.0/16".parse().expect("valid")]);
-        assert_eq!(value_of(&second, "service_cidrs"), Some(addresses.vip_range));
+        let second = render_config(Some(edited), &workload, addresses, &["172.17.0.0/16".parse().expect("valid")]);
+        assert_eq!(yaml_value(&second, "service_cidrs"), Some(addresses.vip_range));
         let second: serde_json::Value = serde_saphyr::from_str(&second).expect("YAML");
         let values = ["inbound_mode", "log", "outbound", "outbound_sources"].map(|key| &second[key]);
         assert_eq!(json!(values), json!(["strict", "debug", "127.0.0.1:15001", ["172.17.0.0/16"]]));

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use isthmus_config::machine::SIDECARS;
 
-use super::{DIRECTORY, DROP_IN, SetupPlan, UNITS, carry_out, gateway, is_marked, redirection, resolver, sidecar};
+use super::{
+    DIRECTORY, DROP_IN, SetupPlan, UNITS, execute_or_print, gateway, is_marked, redirection, resolver, sidecar,
+};
 use crate::{CliError, GATEWAY_DATA, notify};
 
 /// The parent of the sidecars' state directories.
@@ -26,34 +28,34 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), CliError> {
-    let plan = plan(Path::new(DIRECTORY), Path::new(UNITS), args.data);
+    let plan = plan_undo(Path::new(DIRECTORY), Path::new(UNITS), args.data);
     if plan.is_empty() {
         notify("nothing was set up here");
         return Ok(());
     }
-    if carry_out(&plan, args.dry_run)? && !args.data {
+    if execute_or_print(&plan, args.dry_run)? && !args.data {
         notify(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
     }
     Ok(())
 }
 
-fn plan(directory: &Path, units: &Path, removes_data: bool) -> SetupPlan {
+fn plan_undo(directory: &Path, units: &Path, removes_data: bool) -> SetupPlan {
     let mut plan = SetupPlan::default();
     // Restore DNS first, because no gateway answers after the next steps.
-    resolver::unwire(&mut plan);
+    resolver::plan_dns_restore(&mut plan);
     let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
     let names = marked(&sidecars).filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned()));
     let mut names: Vec<String> = names.collect();
     names.sort();
     for name in &names {
-        stop(&mut plan, units, &sidecar::unit(name));
+        plan_unit_stop(&mut plan, units, &sidecar::unit(name));
         remove(&mut plan, ["yaml", "token"].map(|kind| sidecars.join(format!("{name}.{kind}"))));
         if removes_data {
             remove(&mut plan, [Path::new(SIDECAR_DATA).join(name)]);
         }
     }
     if is_marked(&config) {
-        stop(&mut plan, units, gateway::UNIT);
+        plan_unit_stop(&mut plan, units, gateway::UNIT);
         remove(&mut plan, [config.clone(), directory.join(gateway::TOKEN)]);
     }
     let rules = [redirection::SIDECAR_UNIT, redirection::GATEWAY_UNIT].into_iter();
@@ -72,7 +74,7 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> SetupPlan {
 
 /// Stops a unit, which may be gone with its package, and removes the additions of `setup`. The operator's additions
 /// stay.
-fn stop(plan: &mut SetupPlan, units: &Path, unit: &str) {
+fn plan_unit_stop(plan: &mut SetupPlan, units: &Path, unit: &str) {
     plan.try_to_run(["systemctl", "disable", "--now", unit]);
     let directory = units.join(format!("{unit}.d"));
     remove(plan, [directory.join(DROP_IN)]);
@@ -106,12 +108,12 @@ mod tests {
         };
         write("isthmus/gateway.yaml", "federation: acme.mesh\n");
         write("units/other.service", "[Service]\n");
-        assert!(plan(&directory, &units, false).is_empty(), "the operator's own");
+        assert!(plan_undo(&directory, &units, false).is_empty(), "the operator's own");
         write("isthmus/sidecars/reviews.yaml", MARK);
         write("isthmus/sidecars/reviews.token", "isthmus1.a");
         write("units/isthmus-sidecar@.service", MARK);
         write("units/isthmus-sidecar@reviews.service.d/setup.conf", MARK);
-        let text = plan(&directory, &units, false).to_string();
+        let text = plan_undo(&directory, &units, false).to_string();
         for expected in [
             "disable --now isthmus-sidecar@reviews",
             "reviews.token",

@@ -32,7 +32,7 @@ const PLUGINS: Package =
 impl Package {
     /// Plans the missing users and units, including those for plug-ins if `isthmus-wasm` is installed. Returns the path
     /// of the package's program.
-    pub(super) fn prepare(&self, plan: &mut SetupPlan) -> Result<PathBuf, CliError> {
+    pub(super) fn plan_installation(&self, plan: &mut SetupPlan) -> Result<PathBuf, CliError> {
         let program = self.find().ok_or_else(|| {
             CliError::Failed(format!("there is no {} beside this program or in /usr/bin: install it", self.program))
         })?;

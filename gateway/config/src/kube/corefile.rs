@@ -37,7 +37,7 @@ pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String
 pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, CorefileError> {
     let rest = without_zone(corefile);
     check_others(&rest)?;
-    let all = servers(&rest);
+    let all = parse_server_blocks(&rest);
     let named = all.iter().flat_map(|server| server.names.iter().map(move |name| (name, &server.bind)));
     let (root, bind) = named.into_iter().find(|(name, _)| zone(name) == ".").ok_or(CorefileError::NoRoot)?;
     if bind.contains(&"{") {
@@ -51,7 +51,7 @@ pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Core
 
 /// Checks that no other server block has the zone: CoreDNS does not start with two blocks for one zone.
 pub(super) fn check_others(corefile: &str) -> Result<(), CorefileError> {
-    let mut names = self::servers(corefile).into_iter().flat_map(|server| server.names);
+    let mut names = self::parse_server_blocks(corefile).into_iter().flat_map(|server| server.names);
     let is_taken = names.any(|name| zone(name).eq_ignore_ascii_case(ZONE));
     if is_taken { Err(CorefileError::ZoneIsTaken) } else { Ok(()) }
 }
@@ -78,7 +78,7 @@ struct ServerBlock<'a> {
     bind: Vec<&'a str>,
 }
 
-fn servers(corefile: &str) -> Vec<ServerBlock<'_>> {
+fn parse_server_blocks(corefile: &str) -> Vec<ServerBlock<'_>> {
     let (mut servers, mut server, mut depth) = (Vec::new(), ServerBlock::default(), 0_usize);
     for line in corefile.lines() {
         let line = line.split('#').next().unwrap_or_default().trim();

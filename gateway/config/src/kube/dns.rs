@@ -85,14 +85,14 @@ impl ClusterDns {
     /// When the configuration cannot be read, or the cluster has another DNS server.
     pub async fn configure(&self) -> Result<ZoneWriteResult, String> {
         let address = self.service_address().await?;
-        let changes = self.changes(address).await?;
+        let changes = self.plan_updates(address).await?;
         if changes.is_empty() {
             return Err(format!("{UNKNOWN_DNS}: forward {ZONE} to {address} in its DNS server"));
         }
         let mut configured = ZoneWriteResult::default();
         for change in changes {
             let set = match change {
-                Ok(change) => self.make(change).await,
+                Ok(change) => self.apply_update(change).await,
                 Err(reason) => Err(reason),
             };
             match set {
@@ -104,7 +104,7 @@ impl ClusterDns {
     }
 
     /// Writes an entry, unless it is there. Returns whether it is unproven.
-    async fn make(&self, change: ConfigMapUpdate) -> Result<bool, String> {
+    async fn apply_update(&self, change: ConfigMapUpdate) -> Result<bool, String> {
         if change.is_made() {
             return Ok(change.map.is_some_and(|map| map.annotations().contains_key(UNPROVEN)));
         }
@@ -125,13 +125,13 @@ impl ClusterDns {
 
     /// Returns each entry that forwards the zone to `gateways`, or why it cannot be written. Empty if the cluster has
     /// neither CoreDNS nor kube-dns.
-    async fn changes(&self, gateways: IpAddr) -> Result<Vec<Result<ConfigMapUpdate, String>>, String> {
+    async fn plan_updates(&self, gateways: IpAddr) -> Result<Vec<Result<ConfigMapUpdate, String>>, String> {
         for name in MAPS {
             if let Some(map) = self.map(name).await? {
-                let mut changes = vec![self.of_coredns(name, map, gateways).await];
+                let mut changes = vec![self.coredns_update(name, map, gateways).await];
                 for name in NODE_CACHE_MAPS {
                     if let Some(map) = self.map(name).await? {
-                        changes.push(of_corefile(name, map, gateways));
+                        changes.push(corefile_update(name, map, gateways));
                     }
                 }
                 return Ok(changes);
@@ -147,7 +147,7 @@ impl ClusterDns {
         Ok(vec![change])
     }
 
-    async fn of_coredns(
+    async fn coredns_update(
         &self,
         name: &'static str,
         map: ConfigMap,
@@ -155,7 +155,7 @@ impl ClusterDns {
     ) -> Result<ConfigMapUpdate, String> {
         let corefile = entry(Some(&map), COREFILE).cloned().unwrap_or_default();
         if !has_custom_servers(&corefile) {
-            return of_corefile(name, map, gateways);
+            return corefile_update(name, map, gateways);
         }
         check_others(&corefile).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
         let map = self.map(CUSTOM_MAP).await?;
@@ -171,7 +171,7 @@ impl ClusterDns {
 
     /// Why gateways cannot configure this cluster's DNS, if they cannot.
     pub async fn obstacle(&self) -> Option<String> {
-        match self.changes(Ipv4Addr::UNSPECIFIED.into()).await {
+        match self.plan_updates(Ipv4Addr::UNSPECIFIED.into()).await {
             Ok(changes) if changes.is_empty() => Some(UNKNOWN_DNS.to_owned()),
             Ok(changes) => changes.into_iter().find_map(Result::err),
             Err(reason) => Some(reason),
@@ -182,8 +182,12 @@ impl ClusterDns {
     /// installed gateways will write it (`gateways_configure`).
     pub async fn is_loading(&self, gateways_configure: bool) -> bool {
         let is_recent = |Time(at): &Time| Timestamp::now().as_second() - at.as_second() < RELOAD_DELAY_MAX_SECS;
-        let (Ok(service), Ok(address)) = (self.service().await, self.service_address().await) else { return false };
-        let Ok(changes) = self.changes(address).await.and_then(Result::<Vec<_>, _>::from_iter) else { return false };
+        let (Ok(service), Ok(address)) = (self.fetch_dns_service().await, self.service_address().await) else {
+            return false;
+        };
+        let Ok(changes) = self.plan_updates(address).await.and_then(Result::<Vec<_>, _>::from_iter) else {
+            return false;
+        };
         if !changes.iter().all(ConfigMapUpdate::is_made) {
             return gateways_configure && service.metadata.creation_timestamp.as_ref().is_some_and(is_recent);
         }
@@ -199,7 +203,7 @@ impl ClusterDns {
     /// When the configuration cannot be read or changed.
     pub async fn remedy(&self, context: &str, gateways_do: bool) -> Result<Option<String>, String> {
         let address = self.service_address().await?;
-        let changes: Vec<ConfigMapUpdate> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
+        let changes: Vec<ConfigMapUpdate> = self.plan_updates(address).await?.into_iter().collect::<Result<_, _>>()?;
         if !changes.is_empty() && changes.iter().all(ConfigMapUpdate::is_made) {
             return Ok(None);
         }
@@ -215,12 +219,12 @@ impl ClusterDns {
         )))
     }
 
-    async fn service(&self) -> Result<Service, String> {
+    async fn fetch_dns_service(&self) -> Result<Service, String> {
         Api::namespaced(self.client.clone(), NAMESPACE).get(DNS_SERVICE).await.map_err(cause)
     }
 
     async fn service_address(&self) -> Result<IpAddr, String> {
-        let service = self.service().await?;
+        let service = self.fetch_dns_service().await?;
         let address = service.spec.and_then(|spec| spec.cluster_ip?.parse::<IpAddr>().ok());
         address.ok_or_else(|| format!("Service {DNS_SERVICE} has no address"))
     }
@@ -268,7 +272,7 @@ impl ClusterDns {
     }
 }
 
-fn of_corefile(name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<ConfigMapUpdate, String> {
+fn corefile_update(name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<ConfigMapUpdate, String> {
     let corefile = entry(Some(&map), COREFILE).map_or("", String::as_str);
     let value = with_zone(corefile, gateways).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
     Ok(ConfigMapUpdate { name, map: Some(map), key: COREFILE, value })

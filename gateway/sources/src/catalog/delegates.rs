@@ -13,7 +13,7 @@ use isthmus_model::value::map::OrdMap;
 use super::ReferenceError;
 use super::grants::ReferenceGrants;
 use crate::object::ObjectKey;
-use crate::object::virtual_service::merge::merged;
+use crate::object::virtual_service::merge::merge_rules;
 
 /// Limits the rules copied from delegates. A delegating rule of a few bytes expands to all rules of its delegate, and
 /// each copy takes a kilobyte or more.
@@ -50,7 +50,7 @@ pub(super) fn resolve(routes: &mut RoutesByName, grants: &ReferenceGrants<'_>, e
                     false => own.clone(),
                 })
             };
-            expand(rules, rules_of, &mut reasons)
+            expand_delegates(rules, rules_of, &mut reasons)
         };
         let rules = resolve(&route.rules, false);
         let ingress_rules =
@@ -75,7 +75,7 @@ fn find_delegate<'a>(
 
 /// Replaces each delegating rule with its delegate's rules. `rules_of` returns a delegate's rules, or the reason why
 /// the delegate cannot be used.
-fn expand(
+fn expand_delegates(
     rules: &[RouteRule],
     mut rules_of: impl FnMut(&NamespacedName) -> Result<Arc<[RouteRule]>, String>,
     reasons: &mut BTreeSet<String>,
@@ -87,7 +87,7 @@ fn expand(
             Some((_, Err(reason))) => drop(reasons.insert(format!("delegate: the rule is skipped, because {reason}"))),
             Some((name, Ok(inner))) => {
                 for (number, rule) in inner.iter().enumerate() {
-                    match merged(root, rule).filter(|rule| rule.delegate.is_none()) {
+                    match merge_rules(root, rule).filter(|rule| rule.delegate.is_none()) {
                         Some(rule) => resolved.push(rule),
                         None => drop(reasons.insert(format!(
                             "delegate: http[{number}] of {name} is skipped: it delegates again, or its match is not within the root rule's match"

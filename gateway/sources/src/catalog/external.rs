@@ -40,12 +40,12 @@ struct Expansion<'a> {
 
 impl<'a> Expansion<'a> {
     /// Returns the namespace that this expansion is counted against.
-    fn namespace(&self) -> &'a Label {
+    fn quota_namespace(&self) -> &'a Label {
         self.client.unwrap_or(&self.key.namespace)
     }
 
     fn limit_error(&self) -> ReferenceError {
-        let reason = ENTRY_LIMIT.left_out(self.namespace());
+        let reason = ENTRY_LIMIT.left_out(self.quota_namespace());
         let of_client =
             self.client.map(|client| format!("cannot apply the rules of namespace {client} to its hosts: {reason}"));
         ReferenceError::new(self.key.clone(), of_client.unwrap_or(reason))
@@ -60,11 +60,11 @@ pub(super) fn resolve<'a>(
     workloads: &Workloads<'_>,
     errors: &mut Vec<ReferenceError>,
 ) -> ServiceEntryMap {
-    let rules = ExternalRules::of(destinations, routes, workloads);
+    let rules = ExternalRules::from_rules(destinations, routes, workloads);
     let mut made = BTreeMap::new();
     for (expansion, record) in expansions_within_limit(entries, &rules, errors) {
         match with_workloads(record, &expansion.key.namespace, workloads) {
-            Some(record) => drop(made.insert(expansion, rules.expand(expansion.key, &record, expansion.client))),
+            Some(record) => drop(made.insert(expansion, rules.expand_entry(expansion.key, &record, expansion.client))),
             None if expansion.client.is_some() => {}
             None => {
                 let reason = "workloadSelector: no pod or WorkloadEntry of its namespace has the labels".to_owned();
@@ -74,7 +74,7 @@ pub(super) fn resolve<'a>(
     }
     report_unlisted(entries, destinations, routes, errors);
     let admitted =
-        ENTRY_LIMIT.admit(made.iter().map(|(expansion, own)| (expansion.namespace(), *expansion, own.len())));
+        ENTRY_LIMIT.admit(made.iter().map(|(expansion, own)| (expansion.quota_namespace(), *expansion, own.len())));
     let mut resolved = ServiceEntryMap::new();
     for (expansion, own) in made {
         if !admitted.contains(&expansion) {
@@ -94,20 +94,21 @@ fn expansions_within_limit<'a>(
 ) -> Vec<(Expansion<'a>, &'a EntryRecord)> {
     let (mut wanted, mut counts) = (Vec::new(), BTreeMap::<&Label, usize>::new());
     for &(key, record) in entries {
-        for client in [None].into_iter().chain(rules.consumers(&key.namespace, record).into_iter().map(Some)) {
+        for client in [None].into_iter().chain(rules.consumer_namespaces(&key.namespace, record).into_iter().map(Some))
+        {
             let expansion = Expansion { client, key };
-            let count = counts.entry(expansion.namespace()).or_default();
+            let count = counts.entry(expansion.quota_namespace()).or_default();
             *count += 1;
             if *count <= CANDIDATE_LIMIT.limit {
-                wanted.push((expansion, record, rules.cost(&key.namespace, record, client)));
+                wanted.push((expansion, record, rules.expansion_cost(&key.namespace, record, client)));
             } else if client.is_none() {
                 errors.push(expansion.limit_error());
                 break;
             }
         }
     }
-    let admitted =
-        CANDIDATE_LIMIT.admit(wanted.iter().map(|(expansion, _, cost)| (expansion.namespace(), *expansion, *cost)));
+    let admitted = CANDIDATE_LIMIT
+        .admit(wanted.iter().map(|(expansion, _, cost)| (expansion.quota_namespace(), *expansion, *cost)));
     let (tried, others): (Vec<_>, Vec<_>) =
         wanted.into_iter().partition(|(expansion, ..)| admitted.contains(expansion));
     errors.extend(others.iter().map(|(expansion, ..)| expansion.limit_error()));

@@ -52,13 +52,13 @@ impl JoinedServices {
         }
         if key.kind == ObjectKind::Namespace {
             let labels = if let Some(Object::Namespace(labels)) = versions[1] { Some(labels) } else { None };
-            self.set_namespace(&key.namespace, labels);
+            self.set_namespace_labels(&key.namespace, labels);
         }
         self.changed.extend(before.into_iter().chain(now));
     }
 
     /// Records the labels of a namespace; `None` if it is gone.
-    pub(crate) fn set_namespace(&mut self, namespace: &Label, labels: Option<&Labels>) {
+    pub(crate) fn set_namespace_labels(&mut self, namespace: &Label, labels: Option<&Labels>) {
         let now = labels.and_then(|labels| ExportMode::from_labels(labels).ok()?);
         let before = match now {
             Some(now) => self.export_modes.insert(namespace.clone(), now),
@@ -81,7 +81,7 @@ impl JoinedServices {
 
     /// Joins the changed services again, looking up their objects with `find`. Only `pods` confirm the addresses of
     /// untrusted namespaces.
-    pub(crate) fn join_changed<'a>(
+    pub(crate) fn rebuild_changed_services<'a>(
         &mut self,
         services: &mut OrdMap<ServiceName, LocalService>,
         pods: &PodRecords,

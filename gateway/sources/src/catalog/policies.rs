@@ -143,7 +143,7 @@ impl ClusterPolicies<'_> {
         }
         let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
-            let (says, scope) = (record.rules(self.inherited_mode(key, record))?, PolicyScope::of(key, record));
+            let (says, scope) = (record.access_rules(self.inherited_mode(key, record))?, PolicyScope::of(key, record));
             // Share the selector list, or memory would grow quadratically with the number of policies in a namespace.
             let narrower = narrower_than.entry((scope, &key.namespace)).or_insert_with(|| {
                 let narrower = scopes.iter().filter(|(other, narrower, _)| {

@@ -19,7 +19,7 @@ pub(super) trait RoutePolicy {
 
     fn targets(&self) -> &RouteTargets;
 
-    fn add(&self, rule: &mut RouteRule, route: &RouteName);
+    fn add_to_rule(&self, rule: &mut RouteRule, route: &RouteName);
 
     /// Whether a policy of this kind was already added to a rule.
     fn is_in(rule: &RouteRule) -> bool;
@@ -32,7 +32,7 @@ impl RoutePolicy for LimitRecord {
         &self.targets
     }
 
-    fn add(&self, rule: &mut RouteRule, route: &RouteName) {
+    fn add_to_rule(&self, rule: &mut RouteRule, route: &RouteName) {
         rule.limits = self.limits(route);
     }
 
@@ -48,7 +48,7 @@ impl RoutePolicy for ProcessorRecord {
         &self.targets
     }
 
-    fn add(&self, rule: &mut RouteRule, _: &RouteName) {
+    fn add_to_rule(&self, rule: &mut RouteRule, _: &RouteName) {
         match &self.processors {
             Some(processors) => rule.processors = processors.clone(),
             None => {
@@ -131,7 +131,7 @@ fn sort_policies<P: RoutePolicy>(policies: &mut PolicyList<'_, P>) {
 fn rules_with_policy<P: RoutePolicy>(rules: &[RouteRule], policy: &P, route: &RouteName) -> Arc<[RouteRule]> {
     let add = |rule: &RouteRule| {
         let mut rule = rule.clone();
-        policy.add(&mut rule, route);
+        policy.add_to_rule(&mut rule, route);
         rule
     };
     rules.iter().map(add).collect()

@@ -72,7 +72,9 @@ impl<'a> Workloads<'a> {
             }
         }
         for waypoint in &target.waypoints {
-            selected.extend(self.behind_waypoint(&key.namespace, waypoint).into_iter().map(|(selector, _)| selector));
+            selected.extend(
+                self.selectors_behind_waypoint(&key.namespace, waypoint).into_iter().map(|(selector, _)| selector),
+            );
         }
         let is_missing =
             |selector: &Selector| matches!(selector, Selector::Gateway(name) if !self.gateways.contains(&name));
@@ -115,7 +117,8 @@ impl<'a> Workloads<'a> {
             Selector::Service(name) => (selector.clone(), waypoints.get(name).cloned()),
             other => (other.clone(), None),
         });
-        let behind = target.waypoints.iter().flat_map(|waypoint| self.behind_waypoint(&key.namespace, waypoint));
+        let behind =
+            target.waypoints.iter().flat_map(|waypoint| self.selectors_behind_waypoint(&key.namespace, waypoint));
         let at_ports =
             |selector| if let Selector::Service(name) = selector { Selector::TargetPorts(name) } else { selector };
         named.chain(behind).map(|(selector, waypoint)| at_ports(selector).with_waypoint(waypoint)).collect()
@@ -130,7 +133,7 @@ impl<'a> Workloads<'a> {
             }
             asked.extend(target.waypoints.iter().map(|waypoint| (own, waypoint)));
         }
-        for behind in asked.into_iter().flat_map(|(own, waypoint)| self.behind_waypoint(own, waypoint)) {
+        for behind in asked.into_iter().flat_map(|(own, waypoint)| self.selectors_behind_waypoint(own, waypoint)) {
             if let (Selector::Service(name), Some(waypoint)) = behind {
                 found.insert(name, waypoint);
             }
@@ -148,7 +151,7 @@ impl<'a> Workloads<'a> {
         let services = self.services.iter().filter(|(name, _)| only.is_none_or(|own| *own == name.namespace));
         let services = services.filter(|(_, service)| has_all(labels, &[&service.pod_labels]));
         let services = services.take(SERVICES_MAX).map(|(name, _)| Selector::Service(name.clone()));
-        services.chain(by_address(self.addresses_by_labels(only, labels))).collect()
+        services.chain(address_selectors(self.addresses_by_labels(only, labels))).collect()
     }
 
     /// Returns the addresses of the workloads with these labels, in one namespace or in all.
@@ -199,16 +202,18 @@ impl<'a> Workloads<'a> {
 
     /// Returns the Services and pods behind a waypoint of the namespace `own`, each with the waypoint's account. As in
     /// Istio (`serviceregistry/ambient/waypoints.go`), an object's own label has precedence over its namespace's.
-    fn behind_waypoint(&self, own: &Label, waypoint: &Waypoint) -> Vec<(Selector, Option<WorkloadName>)> {
+    fn selectors_behind_waypoint(&self, own: &Label, waypoint: &Waypoint) -> Vec<(Selector, Option<WorkloadName>)> {
         let is_wanted = |(home, name): &(&str, &str)| match waypoint {
             Waypoint::Named(wanted) => name == wanted && *home == own.as_str(),
             Waypoint::All => *name != "none",
         };
         let of_namespace = |namespace: &Label| {
-            self.namespaces.get_key_value(namespace).and_then(|(namespace, labels)| used_waypoint(namespace, labels))
+            self.namespaces
+                .get_key_value(namespace)
+                .and_then(|(namespace, labels)| waypoint_from_labels(namespace, labels))
         };
         let all = self.services.iter().map(|(name, service)| {
-            (name, used_waypoint(&name.namespace, &service.labels).or_else(|| of_namespace(&name.namespace)))
+            (name, waypoint_from_labels(&name.namespace, &service.labels).or_else(|| of_namespace(&name.namespace)))
         });
         let mut services: Vec<_> =
             all.clone().filter_map(|(name, used)| Some((name, used.filter(is_wanted)?))).collect();
@@ -224,12 +229,13 @@ impl<'a> Workloads<'a> {
         }
         let mut pods: BTreeMap<_, NamespaceAddresses<'_>> = BTreeMap::new();
         for ((namespace, _), pod) in self.pods {
-            if let Some(used) = used_waypoint(namespace, &pod.labels).filter(is_wanted) {
+            if let Some(used) = waypoint_from_labels(namespace, &pod.labels).filter(is_wanted) {
                 pods.entry(used).or_default().entry(namespace).or_default().extend(&pod.addresses);
             }
         }
         let services = services.into_iter().map(|(name, used)| (Selector::Service(name.clone()), used));
-        let pods = pods.into_iter().flat_map(|(used, addresses)| by_address(addresses).map(move |one| (one, used)));
+        let pods =
+            pods.into_iter().flat_map(|(used, addresses)| address_selectors(addresses).map(move |one| (one, used)));
         // Istio names a waypoint's service account after its Gateway. An invalid account name gets a placeholder, so
         // that the waypoint's policies still form a separate layer.
         let account =
@@ -239,7 +245,7 @@ impl<'a> Workloads<'a> {
 }
 
 /// Returns the namespace and name of the waypoint that `labels` select. The namespace defaults to `namespace`.
-fn used_waypoint<'a>(namespace: &'a Label, labels: &'a Labels) -> Option<(&'a str, &'a str)> {
+fn waypoint_from_labels<'a>(namespace: &'a Label, labels: &'a Labels) -> Option<(&'a str, &'a str)> {
     Some((labels.get(WAYPOINT_NAMESPACE).map_or(namespace.as_str(), String::as_str), labels.get(USE_WAYPOINT)?))
 }
 
@@ -248,6 +254,6 @@ pub(crate) fn has_all(wanted: &Labels, sources: &[&Labels]) -> bool {
     wanted.iter().all(|(name, value)| sources.iter().find_map(|labels| labels.get(name)) == Some(value))
 }
 
-fn by_address(addresses: NamespaceAddresses<'_>) -> impl Iterator<Item = Selector> {
+fn address_selectors(addresses: NamespaceAddresses<'_>) -> impl Iterator<Item = Selector> {
     addresses.into_iter().map(|(namespace, addresses)| Selector::Addresses(namespace.clone(), Arc::new(addresses)))
 }

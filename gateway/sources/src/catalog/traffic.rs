@@ -32,9 +32,9 @@ pub(super) type DestinationRule<'a> = (&'a ObjectKey, &'a DestinationRecord);
 pub(super) struct Followed<'a>(Vec<&'a DestinationRecord>);
 
 impl<'a> Followed<'a> {
-    /// Selects from the `rules` for a host of the namespace `home`. The first namespace that has any decides, and in it
+    /// Selects from the `rules` for a host of the namespace `service_namespace`. The first namespace that has any decides, and in it
     /// the most specific host (Istio's `model/push_context.go`, `destinationRule`).
-    pub(super) fn for_client(client: Option<&Label>, home: &Label, rules: &[DestinationRule<'a>]) -> Self {
+    pub(super) fn for_client(client: Option<&Label>, service_namespace: &Label, rules: &[DestinationRule<'a>]) -> Self {
         let rank = |rule: &DestinationRecord| match &rule.host {
             RuleHost::Service(_) => Some((true, usize::MAX)),
             RuleHost::Matching(host) => host.as_ref().map(HostPattern::specificity),
@@ -47,7 +47,7 @@ impl<'a> Followed<'a> {
             there.sort_by_key(|(key, rule)| (rule.created, *key));
             Some(Self(there.into_iter().map(|(_, rule)| *rule).collect()))
         };
-        rule_namespaces(client, home).find_map(of_namespace).unwrap_or_default()
+        rule_namespaces(client, service_namespace).find_map(of_namespace).unwrap_or_default()
     }
 
     /// Returns the oldest traffic policy (Istio's `model/destination_rule.go`, `mergeDestinationRule`).
@@ -70,13 +70,14 @@ impl<'a> Followed<'a> {
 /// Returns the client namespaces that may follow other rules than the rest. Each rule comes with its namespace and its
 /// `exportTo`.
 pub(super) fn consumer_namespaces<'a>(
-    home: &Label,
+    service_namespace: &Label,
     rules: impl Iterator<Item = (&'a Label, Option<&'a [Label]>)>,
 ) -> BTreeSet<&'a Label> {
     let mut consumers = BTreeSet::new();
     for (namespace, clients) in rules {
-        consumers.extend(Some(namespace).filter(|namespace| *namespace != home));
-        consumers.extend(clients.filter(|_| namespace == home || is_root(namespace)).into_iter().flatten());
+        consumers.extend(Some(namespace).filter(|namespace| *namespace != service_namespace));
+        consumers
+            .extend(clients.filter(|_| namespace == service_namespace || is_root(namespace)).into_iter().flatten());
     }
     consumers
 }

@@ -43,7 +43,7 @@ pub(super) fn salvage_parsed(parsed: &Value, chunk: &Chunk<'_>) -> Value {
 
 /// Returns the line and description of a common mistake, such as a merge conflict marker, that the parser's message
 /// would not name.
-pub(super) fn common_cause(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
+pub(super) fn find_common_mistake(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
     let find = |is_it: fn(&str) -> bool, cause| Some((chunk.content_lines().find(|(_, line)| is_it(line))?.0, cause));
     let is_conflict = |line: &str| line.starts_with("<<<<<<<") || line.starts_with(">>>>>>>");
     let is_template = |line: &str| line.split_once("{{").is_some_and(|(_, rest)| rest.contains("}}"));

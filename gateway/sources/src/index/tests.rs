@@ -26,12 +26,12 @@ impl Fixture {
 
     /// Returns the names of the objects in effect, each with its file.
     fn objects(&mut self) -> Vec<String> {
-        self.0.merge();
+        self.0.merge_changed();
         self.0.objects().map(|(key, placed)| format!("{}@{}", key.name, placed.file)).collect()
     }
 
     fn problems(&mut self) -> Vec<String> {
-        self.0.merge();
+        self.0.merge_changed();
         self.0.problems().list.iter().map(ToString::to_string).collect()
     }
 }
@@ -155,7 +155,7 @@ fn an_access_policy_that_never_was_valid_denies_all() {
     };
     let (good, broken) = (policy("[{}]"), policy("all"));
     let holds = |index: &mut Fixture| {
-        index.0.merge();
+        index.0.merge_changed();
         index.0.objects().map(|(_, placed)| placed).map(|placed| (*placed.object).clone()).collect::<Vec<_>>()
     };
     let mut index = Fixture::default();
@@ -201,7 +201,7 @@ proptest! {
                 index.write(file, &documents, if is_final { FileStability::Final } else { FileStability::Settling });
             }
             let decided = decided(&index.0);
-            index.0.merge();
+            index.0.merge_changed();
             let used: BTreeMap<_, _> = index.0.objects().map(|(key, placed)| (key.clone(), placed.file.clone())).collect();
             prop_assert_eq!(&used, &decided);
             let claims = |key: &ObjectKey| {

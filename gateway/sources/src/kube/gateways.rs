@@ -15,7 +15,7 @@ use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt, watcher as watch};
 use serde_json::Value;
 
-pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT, claims_of};
+pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT, listener_claims};
 pub use manifest::INVALID_PARAMETERS;
 pub use records::IngressSharing;
 pub(super) use records::{IngressRecord, NamespaceLabels, Records};
@@ -83,7 +83,7 @@ impl IngressKind {
     }
 
     /// Reads an object. `None` if it is of other software.
-    fn read(self, name: &NamespacedName, object: &DynamicObject) -> Option<IngressRecord> {
+    fn read_record(self, name: &NamespacedName, object: &DynamicObject) -> Option<IngressRecord> {
         let spec = &object.data["spec"];
         let since = object.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |created| created.0.as_second());
         match self {
@@ -107,16 +107,16 @@ impl IngressKind {
                     object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SERVES_ANNOTATION));
                 let gateway = if name.name == SHARED_SERVICE { None } else { Some(serves?.clone().try_into().ok()?) };
                 let is_for_all = gateway.is_none() && serves.is_none_or(|serves| serves != ISTIO_ONLY);
-                Some(IngressRecord::Service { service: service(gateway, object), is_for_all })
+                Some(IngressRecord::Service { service: read_service(gateway, object), is_for_all })
             }
         }
     }
 
-    pub(super) fn change(self, event: Event<DynamicObject>) -> Option<IndexUpdate> {
+    pub(super) fn index_update_for(self, event: Event<DynamicObject>) -> Option<IndexUpdate> {
         Some(match event {
             Event::Apply(object) | Event::InitApply(object) => {
                 let name = self.name(&object)?;
-                let record = self.read(&name, &object);
+                let record = self.read_record(&name, &object);
                 IndexUpdate::Ingress(self, name, record)
             }
             Event::Delete(object) => IndexUpdate::Ingress(self, self.name(&object)?, None),
@@ -126,7 +126,7 @@ impl IngressKind {
     }
 }
 
-fn service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressService {
+fn read_service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressService {
     let claims = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CLAIMS_ANNOTATION));
     let claims = claims.into_iter().flat_map(|claims| claims.split_whitespace()).map(str::to_owned).collect();
     let object = &object.data;
@@ -142,23 +142,24 @@ fn service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressSe
 
 impl KubeWatcher {
     /// Watches a kind of the ingress's objects. `is_expected` is true if the last run had any.
-    pub(super) async fn ingress(self, part: IngressKind, is_expected: bool) {
-        let watched = WatchedResource::Ingress(part);
+    pub(super) async fn watch_ingress_kind(self, ingress_kind: IngressKind, is_expected: bool) {
+        let watched = WatchedResource::Ingress(ingress_kind);
         let follow = |api: Api<DynamicObject>, config| {
             let this = self.clone();
             async move {
                 let events = pin!(watch(api, config).backoff(Pauses::default()));
-                this.forward_events(watched, events, |event| part.change(event)).await
+                this.forward_events(watched, events, |event| ingress_kind.index_update_for(event)).await
             }
         };
-        if part == IngressKind::Service {
+        if ingress_kind == IngressKind::Service {
             let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Service>(&());
             let api = Api::namespaced_with(self.client.clone(), GATEWAY_NAMESPACE, &resource);
             let _ = follow(api, watcher_config().labels(&format!("!{IMPORT_NAME_LABEL}"))).await;
         } else {
             let follow =
                 |resource: ApiResource| follow(Api::all_with(self.client.clone(), &resource), watcher_config());
-            self.while_served(watched, (GROUP, &format!("{part:?}"), &["v1beta1", "v1"]), is_expected, follow).await;
+            self.while_served(watched, (GROUP, &format!("{ingress_kind:?}"), &["v1beta1", "v1"]), is_expected, follow)
+                .await;
         }
     }
 }

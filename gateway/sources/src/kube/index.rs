@@ -22,7 +22,7 @@ use super::imports::DIVERT_LABEL;
 use super::overflow::NamespaceOverflow;
 use super::route_hosts::RouteHosts;
 use crate::catalog::{self, JoinedServices, PodRecord, PodRecords, ReferenceError, service_of};
-use crate::object::{FieldError, Object, ObjectKey, ObjectKind, check_name, served};
+use crate::object::{FieldError, Object, ObjectKey, ObjectKind, check_name, group_kind_versions};
 use crate::problem::ProblemSeverity;
 use crate::shares::ObjectQuotas;
 
@@ -41,7 +41,7 @@ impl WatchedResource {
     /// Returns the `kind` of the watched objects, or `None` if gateways write them rather than users.
     pub(super) fn user_managed_kind(self) -> Option<String> {
         match self {
-            Self::Objects(kind) => Some(served(kind).1.to_owned()),
+            Self::Objects(kind) => Some(group_kind_versions(kind).1.to_owned()),
             Self::Imports | Self::Ingress(IngressKind::Service) => None,
             Self::Pods | Self::Namespaces | Self::Ingress(_) => Some(self.to_string()),
         }
@@ -163,11 +163,11 @@ impl KubeIndex {
 
     pub(super) fn apply(&mut self, change: IndexUpdate) {
         match change {
-            IndexUpdate::Object(key, reading) => self.set(key, *reading),
+            IndexUpdate::Object(key, reading) => self.set_object(key, *reading),
             IndexUpdate::ObjectGone(key) => self.remove(&key),
             IndexUpdate::Pod(name, pod) => {
                 if !self.pods.contains_key(&name) && !self.pod_shares.try_add(&name.0, false) {
-                    self.overflow.record(&name.0, WatchedResource::Pods);
+                    self.overflow.record_dropped(&name.0, WatchedResource::Pods);
                     return;
                 }
                 if let Some(listed) = self.listing.get_mut(&WatchedResource::Pods) {
@@ -186,7 +186,7 @@ impl KubeIndex {
             }
             IndexUpdate::Namespace(name, labels) => self.set_namespace(name, labels),
             IndexUpdate::NamespaceGone(name) => {
-                self.services.set_namespace(&name, None);
+                self.services.set_namespace_labels(&name, None);
                 self.imports.namespaces.remove(&name);
                 self.imports.divertible.remove(&name);
                 self.namespaces.remove(&name);
@@ -219,7 +219,7 @@ impl KubeIndex {
         if let Some(listed) = self.listing.get_mut(&WatchedResource::Namespaces) {
             listed.insert((name.clone(), String::new()));
         }
-        self.services.set_namespace(&name, Some(&labels));
+        self.services.set_namespace_labels(&name, Some(&labels));
         self.imports.namespaces.insert(name.clone(), ());
         if labels.get(DIVERT_LABEL).is_some_and(|value| value == "enabled") {
             self.imports.divertible.insert(name.clone());
@@ -242,7 +242,7 @@ impl KubeIndex {
                 self.shares.remove(&namespace, false);
             }
             (false, Some(_)) if !self.shares.try_add(&namespace, false) => {
-                self.overflow.record(&namespace, watched);
+                self.overflow.record_dropped(&namespace, watched);
             }
             (_, Some(record)) => {
                 self.ingress.all.insert(key, record);
@@ -254,9 +254,9 @@ impl KubeIndex {
     }
 
     /// Stores an object's current version. If it is invalid, the last valid version stays in use.
-    fn set(&mut self, key: ObjectKey, ParsedObject { object, warnings, parents, stand_in }: ParsedObject) {
+    fn set_object(&mut self, key: ObjectKey, ParsedObject { object, warnings, parents, stand_in }: ParsedObject) {
         if !self.objects.contains_key(&key) && !self.shares.try_add(&key.namespace, key.kind.is_policy()) {
-            self.rules_changed |= self.overflow.record(&key.namespace, WatchedResource::Objects(key.kind));
+            self.rules_changed |= self.overflow.record_dropped(&key.namespace, WatchedResource::Objects(key.kind));
             return;
         }
         if let Some(listed) = self.listing.get_mut(&WatchedResource::Objects(key.kind)) {
@@ -359,7 +359,7 @@ impl KubeIndex {
             return self.catalog.clone();
         }
         let mut next = LocalCatalog { imports: Some(self.imports.clone()), ..LocalCatalog::clone(&self.catalog) };
-        self.services.join_changed(&mut next.services, &self.pods, &self.trusted, |key| {
+        self.services.rebuild_changed_services(&mut next.services, &self.pods, &self.trusted, |key| {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });

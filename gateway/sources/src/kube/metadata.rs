@@ -26,15 +26,17 @@ impl MetadataFindings {
     pub(super) fn apply<K: Resource>(&mut self, event: &Event<K>) -> Option<BTreeSet<String>> {
         match event {
             Event::Init => self.findings.clear(),
-            Event::InitApply(object) => drop(self.set(object, self.check(object))),
-            Event::InitDone => return Some(self.list()),
-            Event::Apply(object) => return self.set(object, self.check(object)).then(|| self.list()),
-            Event::Delete(object) => return self.set(object, Vec::new()).then(|| self.list()),
+            Event::InitApply(object) => drop(self.set_findings(object, self.findings_for(object))),
+            Event::InitDone => return Some(self.list_findings()),
+            Event::Apply(object) => {
+                return self.set_findings(object, self.findings_for(object)).then(|| self.list_findings());
+            }
+            Event::Delete(object) => return self.set_findings(object, Vec::new()).then(|| self.list_findings()),
         }
         None
     }
 
-    fn check(&self, object: &impl Resource) -> Vec<String> {
+    fn findings_for(&self, object: &impl Resource) -> Vec<String> {
         let named = |reason| {
             let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
             // Prefer `generateName`, so that all pods of a workload produce the same finding.
@@ -46,7 +48,7 @@ impl MetadataFindings {
     }
 
     /// Returns whether the object's findings have changed.
-    fn set(&mut self, object: &impl Resource, findings: Vec<String>) -> bool {
+    fn set_findings(&mut self, object: &impl Resource, findings: Vec<String>) -> bool {
         let (objects, name) = (self.findings.entry(object.namespace()).or_default(), object.name_any());
         let has_changed = objects.remove(&name).unwrap_or_default() != findings;
         if !findings.is_empty() && objects.len() < OBJECTS_MAX {
@@ -59,7 +61,7 @@ impl MetadataFindings {
 
     /// Returns up to `OBJECTS_MAX` findings, taken round-robin from the namespaces so that no namespace crowds out
     /// another.
-    fn list(&self) -> BTreeSet<String> {
+    fn list_findings(&self) -> BTreeSet<String> {
         let turns = self
             .findings
             .values()

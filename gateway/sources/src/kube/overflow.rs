@@ -28,7 +28,7 @@ pub(super) struct NamespaceOverflow {
 
 impl NamespaceOverflow {
     /// Records that an object was dropped. Returns `true` if it is the first for this namespace and watch.
-    pub(super) fn record(&mut self, namespace: &Label, watched: WatchedResource) -> bool {
+    pub(super) fn record_dropped(&mut self, namespace: &Label, watched: WatchedResource) -> bool {
         self.incomplete.entry(watched).or_default().insert(namespace.clone())
     }
 
@@ -42,7 +42,7 @@ impl NamespaceOverflow {
     }
 
     /// Returns the namespaces with dropped objects. The value is `true` if a policy was dropped.
-    fn namespaces(&self) -> BTreeMap<&Label, bool> {
+    fn incomplete_namespaces(&self) -> BTreeMap<&Label, bool> {
         let mut all = BTreeMap::new();
         for (watched, namespaces) in self.incomplete.iter().chain(&self.before_list) {
             let is_policy = matches!(watched, WatchedResource::Objects(kind) if kind.is_policy());
@@ -66,7 +66,7 @@ impl NamespaceOverflow {
                 AuthorizationPolicy { selects, says },
             )
         };
-        self.namespaces()
+        self.incomplete_namespaces()
             .into_iter()
             .filter(|(_, lacks_policies)| *lacks_policies)
             .map(|(name, _)| close(name))
@@ -74,7 +74,7 @@ impl NamespaceOverflow {
     }
 
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
-        self.namespaces().into_iter().map(|(namespace, lacks_policies)| {
+        self.incomplete_namespaces().into_iter().map(|(namespace, lacks_policies)| {
             let effect = match lacks_policies {
                 true => format!("it has more than {POLICIES_GUARANTEED} policies, so all calls to it are denied"),
                 false => "further objects are ignored".to_owned(),

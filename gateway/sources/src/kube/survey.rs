@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::gateways::{IngressKind, IngressRecord};
 use super::index::IndexUpdate;
 use super::{Following, GATEWAY_NAMESPACE, INGRESS, of_istio, of_set};
-use crate::object::{ManifestClass, ObjectKey, ObjectKind, ReadOptions, subject};
+use crate::object::{ManifestClass, ObjectKey, ObjectKind, ReadOptions, classify_manifest};
 use crate::problem::{ProblemCause, ProblemSeverity};
 
 /// The time limit for listing everything. 50,000 pods take 10 seconds.
@@ -74,7 +74,7 @@ impl ClusterSurvey {
                 if let IndexUpdate::Failed(watched, Some(reason)) = &change {
                     return Err(format!("cannot list and watch {watched}: {reason}"));
                 }
-                following.take(change);
+                following.apply_update(change);
             }
             Ok(())
         };
@@ -103,7 +103,7 @@ impl ClusterSurvey {
         if is_of_gateway_api && (manifest["kind"] == "Gateway" || manifest["kind"] == "ListenerSet") {
             return self.gateway(manifest);
         }
-        let key = match subject(manifest) {
+        let key = match classify_manifest(manifest) {
             Ok(ManifestClass::Known(key)) => key,
             Ok(ManifestClass::List(_) | ManifestClass::Unused) => return Some(Vec::new()),
             Ok(ManifestClass::Foreign(kind)) => {

@@ -197,18 +197,18 @@ impl KubeWatcher {
     }
 
     /// Watches a kind defined by a CustomResourceDefinition. `is_expected` is true if the last run had objects of it.
-    pub(super) async fn watch_custom(self, kind: ObjectKind, is_expected: bool) {
+    pub(super) async fn watch_custom_kind(self, kind: ObjectKind, is_expected: bool) {
         let follow = |resource: ApiResource| {
             let this = self.clone();
             async move {
                 let api: Api<DynamicObject> = Api::all_with(this.client.clone(), &resource);
-                let read = |key: &ObjectKey, object: &DynamicObject| read_custom(key, object, &this.options);
+                let read = |key: &ObjectKey, object: &DynamicObject| read_custom_object(key, object, &this.options);
                 let events = watch(api, watcher_config()).backoff(Pauses::default());
-                let events = events.map(|event| event.map(|event| this.without_others(kind, event)));
+                let events = events.map(|event| event.map(|event| this.drop_foreign_routes(kind, event)));
                 this.watch_objects(kind, events, read).await
             }
         };
-        self.while_served(WatchedResource::Objects(kind), object::served(kind), is_expected, follow).await;
+        self.while_served(WatchedResource::Objects(kind), object::group_kind_versions(kind), is_expected, follow).await;
     }
 
     /// Watches a kind that may come and go with its CustomResourceDefinition. `is_expected` is true if the last run had
@@ -247,7 +247,7 @@ impl KubeWatcher {
     }
 
     /// Treats routes that are only for gateways of other controllers as deleted, whatever they contain.
-    fn without_others(&self, kind: ObjectKind, event: Event<DynamicObject>) -> Event<DynamicObject> {
+    fn drop_foreign_routes(&self, kind: ObjectKind, event: Event<DynamicObject>) -> Event<DynamicObject> {
         match event {
             Event::Apply(object) | Event::InitApply(object)
                 if kind.route().is_some()
@@ -418,7 +418,7 @@ fn is_for_others(route: &DynamicObject, ingress: Option<&str>) -> bool {
 }
 
 /// Reads an object of a kind with a CustomResourceDefinition.
-pub(super) fn read_custom(key: &ObjectKey, object: &DynamicObject, options: &ReadOptions) -> ParsedObject {
+pub(super) fn read_custom_object(key: &ObjectKey, object: &DynamicObject, options: &ReadOptions) -> ParsedObject {
     let json = serde_json::to_value(object).map_err(|error| FieldError::new(error.to_string()));
     let reading = ParsedObject::from_parser(|warnings| {
         object::check(key, json.as_ref().map_err(Clone::clone)?, options, warnings)

@@ -53,7 +53,7 @@ pub(crate) struct PolicyRecord {
 
 impl PolicyRecord {
     /// Returns the fallback for an invalid policy, which denies all requests.
-    pub(crate) fn closed(target: PolicySelector) -> Self {
+    pub(crate) fn fail_closed(target: PolicySelector) -> Self {
         Self { target, says: deny_all() }
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn convert(
         }
     };
     let mut reader = RuleReader { allows: action.is_allow(), namespace, options, warnings };
-    let says = AccessRules { action, rules: rules.into_iter().filter_map(|rule| reader.rule(rule)).collect() };
+    let says = AccessRules { action, rules: rules.into_iter().filter_map(|rule| reader.read_rule(rule)).collect() };
     says.check_size().map_err(|error| FieldError::about("rules", error.to_string()))?;
     Ok(PolicyRecord { target, says })
 }

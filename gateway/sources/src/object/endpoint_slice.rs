@@ -90,7 +90,7 @@ pub(crate) fn convert(
     let annotations = slice.metadata.annotations.clone().unwrap_or_default();
     let sidecar_port = annotations.get(SIDECAR_PORT_ANNOTATION).map(|text| sidecar_port(text)).transpose()?;
     let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
-    let (ports, instances) = (ports(slice.ports.as_deref().unwrap_or_default())?, instances(slice, rules)?);
+    let (ports, instances) = (ports(slice.ports.as_deref().unwrap_or_default())?, read_endpoints(slice, rules)?);
     let numbers: Vec<_> = ports.values().copied().chain(sidecar_port.map(Some)).collect();
     if let Some(SliceEndpoint { address, .. }) =
         instances.iter().find(|instance| is_own(instance.address, &numbers, &rules.own))
@@ -179,7 +179,7 @@ fn ports(given: &[EndpointPort]) -> Result<BTreeMap<Option<Label>, Option<u16>>,
     Ok(ports)
 }
 
-fn instances(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<SliceEndpoint>, FieldError> {
+fn read_endpoints(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<SliceEndpoint>, FieldError> {
     if slice.endpoints.len() > ENDPOINTS_PER_SLICE_MAX {
         let reason = format!(
             "endpoints has {} entries, {ENDPOINTS_PER_SLICE_MAX} are allowed: use several slices",

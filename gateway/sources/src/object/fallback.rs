@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use isthmus_model::name::Label;
 use serde_json::Value;
 
-use super::kinds::{is_typo, served};
+use super::kinds::{group_kind_versions, is_typo};
 use super::{
     BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, Object, ObjectKey, ObjectKind,
     PeerAuthenticationRecord, PluginRecord, PolicyRecord, PolicySelector, ProcessorRecord, ReadOptions, SidecarRecord,
@@ -47,13 +47,13 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
     let target = || PolicySelector::of_unreadable(manifest, &key.namespace, options);
     match key.kind {
         ObjectKind::AuthorizationPolicy if authorization_policy::only_logs(manifest) => None,
-        ObjectKind::AuthorizationPolicy => Some(Object::AuthorizationPolicy(PolicyRecord::closed(target()))),
+        ObjectKind::AuthorizationPolicy => Some(Object::AuthorizationPolicy(PolicyRecord::fail_closed(target()))),
         ObjectKind::PeerAuthentication => {
             Some(Object::PeerAuthentication(PeerAuthenticationRecord::closed(target().pods.unwrap_or_default())))
         }
-        ObjectKind::RequestAuthentication => Some(Object::RequestAuthentication(TokenRecord::closed(target()))),
+        ObjectKind::RequestAuthentication => Some(Object::RequestAuthentication(TokenRecord::fail_closed(target()))),
         ObjectKind::WasmPlugin if manifest["spec"]["failStrategy"] == "FAIL_OPEN" => None,
-        ObjectKind::WasmPlugin => Some(Object::WasmPlugin(PluginRecord::closed(target()))),
+        ObjectKind::WasmPlugin => Some(Object::WasmPlugin(PluginRecord::fail_closed(target()))),
         ObjectKind::BackendTlsPolicy => Some(Object::BackendTlsPolicy(BackendTlsRecord::closed(manifest))),
         ObjectKind::ExtensionPolicy => {
             ProcessorRecord::closed(manifest, &key.namespace, options).map(Object::ExtensionPolicy)
@@ -73,7 +73,7 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
 /// gives a name to one that has none. `None` if even its namespace is unknown.
 pub(crate) fn key(manifest: &Value, place: impl Hash) -> Option<ObjectKey> {
     let (written, version) = (manifest["kind"].as_str()?, manifest["apiVersion"].as_str().unwrap_or_default());
-    let kind = RESTRICTING.into_iter().find(|kind| is_typo(written, served(*kind).1))?;
+    let kind = RESTRICTING.into_iter().find(|kind| is_typo(written, group_kind_versions(*kind).1))?;
     // Linkerd has an AuthorizationPolicy too.
     if version.contains("linkerd") {
         return None;

@@ -64,7 +64,7 @@ fn read(
         parents.extend(parent::read(parent, namespace, rules, warnings)?);
     }
     let hostnames = hosts(&hostnames)?;
-    let given = given.into_iter().map(|spec| rule(spec, namespace, warnings)).collect::<Result<_, _>>()?;
+    let given = given.into_iter().map(|spec| read_rule(spec, namespace, warnings)).collect::<Result<_, _>>()?;
     let mut route = HttpRoute { parents, hostnames, rules: given, ..HttpRoute::default() };
     let first = route.parent_services().next().cloned();
     let is_all = asked == route.parents.len()
@@ -106,7 +106,7 @@ fn checked<T>(field: &str, text: &str, value: Result<T, Invalid>) -> Result<T, F
     value.map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))
 }
 
-fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<RouteRule, FieldError> {
+fn read_rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<RouteRule, FieldError> {
     at_most("rules.matches", spec.matches.len(), MATCHES_MAX)?;
     at_most("rules.backendRefs", spec.backend_refs.len(), BACKENDS_MAX)?;
     if spec.session_persistence.is_some() {
@@ -117,9 +117,9 @@ fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Re
     let backends = spec.backend_refs.into_iter().map(|mut spec| {
         let weight = spec.weight.unwrap_or(1);
         checked("backendRefs.weight", &weight.to_string(), valid::weight(weight))?;
-        let headers = filter::of_backend(std::mem::take(&mut spec.filters))?.map(Arc::new);
+        let headers = filter::read_backend_filters(std::mem::take(&mut spec.filters))?.map(Arc::new);
         let effect = "its share of the traffic fails, requests with 500";
-        Ok(RouteBackend { headers, ..backend(spec, namespace, weight, effect, warnings) })
+        Ok(RouteBackend { headers, ..read_backend(spec, namespace, weight, effect, warnings) })
     });
     let backends = backends.collect::<Result<Vec<_>, _>>()?;
     let matches = if matches.is_empty() { vec![Match::default()] } else { matches };
@@ -211,8 +211,14 @@ fn named(
 }
 
 /// Reads a backend. An invalid one is replaced by [`RouteBackend::invalid`], and reported with its `effect`.
-fn backend(spec: BackendRef, own: &Label, weight: u32, effect: &str, warnings: &mut Vec<FieldError>) -> RouteBackend {
-    match service(spec, own) {
+fn read_backend(
+    spec: BackendRef,
+    route_namespace: &Label,
+    weight: u32,
+    effect: &str,
+    warnings: &mut Vec<FieldError>,
+) -> RouteBackend {
+    match service(spec, route_namespace) {
         Ok((service, port)) => RouteBackend::new(service, port, weight),
         Err(error) => {
             let reason = format!("{}; {effect}", error.reason);

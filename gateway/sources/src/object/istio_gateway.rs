@@ -166,7 +166,7 @@ impl TlsSpec {
     }
 
     /// Returns the objects with the clients' authorities.
-    fn authorities(&self, own: &Label) -> Vec<CaBundleRef> {
+    fn client_ca_refs(&self, own: &Label) -> Vec<CaBundleRef> {
         if self.closed().is_some() {
             return Vec::new();
         }
@@ -213,7 +213,7 @@ fn listener(server: &ServerSpec, host: &str, own: &Label) -> IngressListener {
         kinds: vec![RouteKind::Virtual],
         namespaces: only.ok().flatten().map(|only| [only].into()),
         secrets: secrets.map(|name| NamespacedName { namespace: own.clone(), name: name.clone() }).collect(),
-        clients: mode.map(|mode| ClientValidation { authorities: tls.authorities(own), mode }),
+        clients: mode.map(|mode| ClientValidation { authorities: tls.client_ca_refs(own), mode }),
         is_tls13_only: tls.min_protocol_version.as_deref() == Some("TLSV1_3"),
         redirects: tls.https_redirect,
         ..IngressListener::new(name, port, protocol)

@@ -217,7 +217,7 @@ pub(super) fn classify(api_version: &str, kind: &str) -> Class {
 }
 
 /// Returns the group, name and versions of a kind, the latest version last.
-pub(crate) fn served(kind: ObjectKind) -> (&'static str, &'static str, &'static [&'static str]) {
+pub(crate) fn group_kind_versions(kind: ObjectKind) -> (&'static str, &'static str, &'static [&'static str]) {
     let known = CATALOG_KINDS.iter().find(|(.., known)| *known == kind);
     known.map(|(group, name, versions, ..)| (*group, *name, *versions)).expect("every kind is listed")
 }

@@ -63,9 +63,9 @@ impl PeerAuthenticationRecord {
 
     /// Returns the rules that deny callers without an identity, if any port is strict. `wider` is the mode of the wider
     /// scope.
-    pub(crate) fn rules(&self, wider: MtlsModeSpec) -> Option<AccessRules> {
+    pub(crate) fn access_rules(&self, inherited_mode: MtlsModeSpec) -> Option<AccessRules> {
         let resolved = |mode, wider| if mode == MtlsModeSpec::Unset { wider } else { mode };
-        let mode = resolved(self.mode, wider);
+        let mode = resolved(self.mode, inherited_mode);
         let is_other =
             |port: MtlsModeSpec| (resolved(port, mode) == MtlsModeSpec::Strict) != (mode == MtlsModeSpec::Strict);
         let others = self.ports.iter().filter(|(_, port)| is_other(**port)).map(|(port, _)| *port);
@@ -141,7 +141,7 @@ mod tests {
 
     /// The ports on which plaintext callers are denied: some, or all but some.
     fn denied(record: &PeerAuthenticationRecord, wider: MtlsModeSpec) -> Option<(Vec<u16>, Vec<u16>)> {
-        let rules = record.rules(wider)?;
+        let rules = record.access_rules(wider)?;
         let ports = rules.rules[0].to.first().map(|operation| operation.ports.clone()).unwrap_or_default();
         Some((ports.any_of, ports.none_of))
     }

@@ -178,7 +178,10 @@ fn limit(name: String, spec: RuleSpec, federated: bool) -> Result<RateLimit, Fie
         }
         if let Some(SourceSpec { value, kind }) = source {
             let network: IpNet = value.parse().map_err(|_| {
-                FieldError::about(&value, format!("sourceCIDR: {value:?} is not a network in CIDR form, like 10.0.0.0/8"))
+                FieldError::about(
+                    &value,
+                    format!("sourceCIDR: {value:?} is not a network in CIDR form, like 10.0.0.0/8"),
+                )
             })?;
             limit.networks.push(network);
             match kind.as_deref() {

@@ -60,9 +60,9 @@ impl GrantRecord {
     }
 
     /// Whether the Gateways or ListenerSets of `namespace` may use a Secret or ConfigMap.
-    pub(crate) fn permits_listeners(&self, kind: &str, namespace: &Label, of: ObjectKind, name: &str) -> bool {
+    pub(crate) fn permits_listeners(&self, kind: &str, namespace: &Label, target_kind: ObjectKind, name: &str) -> bool {
         self.listeners.contains(&(kind.to_owned(), namespace.clone()))
-            && [None, Some(name.to_owned())].into_iter().any(|name| self.objects.contains(&(of, name)))
+            && [None, Some(name.to_owned())].into_iter().any(|name| self.objects.contains(&(target_kind, name)))
     }
 }
 

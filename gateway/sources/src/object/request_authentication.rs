@@ -75,7 +75,7 @@ pub(crate) struct TokenRecord {
 
 impl TokenRecord {
     /// Returns the fallback for an invalid policy, under which no token is valid.
-    pub(crate) fn closed(target: PolicySelector) -> Self {
+    pub(crate) fn fail_closed(target: PolicySelector) -> Self {
         let no_issuer = JwtRule {
             issuer: String::new(),
             audiences: Vec::new(),

@@ -56,7 +56,7 @@ impl ExportRecord {
     pub(super) fn fallback(manifest: &Value) -> Option<Self> {
         let stated = |name: &str| manifest["metadata"]["annotations"].get(name);
         let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| TrafficClaim::Share(0));
-        let export_to = stated(EXPORT_TO_ANNOTATION).map(|value| export_to(value, &mut Vec::new()));
+        let export_to = stated(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, &mut Vec::new()));
         Some(Self { claim, export_to, ..Self::default() }).filter(|record| *record != Self::default())
     }
 }
@@ -78,7 +78,7 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         let reason = format!("{CLUSTER_NAME_ANNOTATION}: {text:?} is not supported: write \"true\" or \"false\"");
         text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
     });
-    let export_to = own.get(EXPORT_TO_ANNOTATION).map(|value| export_to(value, warnings));
+    let export_to = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
     let steering = ExportRecord { claim, has_cluster_name, export_to, ..ExportRecord::default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
@@ -94,7 +94,7 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
 
 /// Parses the `export-to` list of clusters. An invalid entry is skipped with a warning, because an error would keep the
 /// previous, wider list in effect.
-fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
+fn read_export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
     let mut warn = |reason: String| {
         // `path` locates the field in a short-form service.
         let path = vec!["export_to".to_owned()];

@@ -51,7 +51,7 @@ struct Brief {
     /// Whether this cluster's instances also get a cluster-specific DNS name.
     cluster_name: Option<bool>,
     /// The other clusters that may call the instances. An explicit null allows no other cluster.
-    #[serde(default, deserialize_with = "also_null")]
+    #[serde(default, deserialize_with = "deserialize_keeping_null")]
     export_to: Option<Value>,
     /// The service account in the instances' certificates. Defaults to the service's name.
     service_account: Option<String>,
@@ -157,6 +157,6 @@ impl Brief {
     }
 }
 
-fn also_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
+fn deserialize_keeping_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
     Value::deserialize(deserializer).map(Some)
 }

@@ -41,7 +41,7 @@ struct HeaderMetadata {
 ///
 /// # Errors
 /// When these are missing or malformed.
-pub(crate) fn subject(manifest: &Value) -> Result<ManifestClass, FieldError> {
+pub(crate) fn classify_manifest(manifest: &Value) -> Result<ManifestClass, FieldError> {
     if !manifest.is_object() {
         return Err(FieldError::new(
             "this is not a Kubernetes object: expected a mapping with apiVersion, kind and metadata",
@@ -70,11 +70,11 @@ pub(crate) fn subject(manifest: &Value) -> Result<ManifestClass, FieldError> {
         kinds::Class::Unused => return Ok(ManifestClass::Unused),
         kinds::Class::WrongVersion(kind, expected) => {
             let reason = format!("{} {} is not supported: use apiVersion {expected}", header.api_version, header.kind);
-            return broken(kind, metadata, FieldError::about(header.api_version, reason));
+            return classify_broken(kind, metadata, FieldError::about(header.api_version, reason));
         }
         kinds::Class::Misspelt(kind, meant) => {
             let reason = format!("{} has no kind {}: do you mean {meant}?", header.api_version, header.kind);
-            return broken(kind, metadata, FieldError::about(header.kind, reason));
+            return classify_broken(kind, metadata, FieldError::about(header.kind, reason));
         }
         class @ (kinds::Class::Unknown | kinds::Class::Foreign) => {
             let ManifestHeader { api_version, kind, .. } = header;
@@ -103,7 +103,7 @@ pub(crate) fn subject(manifest: &Value) -> Result<ManifestClass, FieldError> {
 }
 
 /// Classifies an object whose `apiVersion` or `kind` is wrong, and identifies it by its name.
-fn broken(kind: ObjectKind, metadata: HeaderMetadata, error: FieldError) -> Result<ManifestClass, FieldError> {
+fn classify_broken(kind: ObjectKind, metadata: HeaderMetadata, error: FieldError) -> Result<ManifestClass, FieldError> {
     match object_key(kind, metadata) {
         Ok(key) => Ok(ManifestClass::Broken(key, error)),
         Err(_) => Err(error),

@@ -113,7 +113,7 @@ pub(crate) struct TelemetryRecord {
 }
 
 /// Returns the sides (client, server or both) that an entry applies to.
-fn sides<T>(mode: Option<TelemetryMode>, values: &mut PerSide<T>) -> impl Iterator<Item = &mut T> {
+fn selected_sides<T>(mode: Option<TelemetryMode>, values: &mut PerSide<T>) -> impl Iterator<Item = &mut T> {
     let mode = mode.unwrap_or(TelemetryMode::ClientAndServer);
     let client = (!matches!(mode, TelemetryMode::Server)).then_some(&mut values.client);
     client.into_iter().chain((!matches!(mode, TelemetryMode::Client)).then_some(&mut values.server))
@@ -151,12 +151,13 @@ pub(crate) fn convert(
                 LogFilter::Matching(Arc::new(read?))
             }
         };
-        sides(selects.and_then(|selects| selects.mode), &mut logged).for_each(|side| *side = Some(filter.clone()));
+        selected_sides(selects.and_then(|selects| selects.mode), &mut logged)
+            .for_each(|side| *side = Some(filter.clone()));
     }
     let mut traced = PerSide::default();
     for spec in tracing {
         let rules = span_rules(&spec, warnings)?;
-        for side in sides(spec.selects.as_ref().and_then(|selects| selects.mode), &mut traced) {
+        for side in selected_sides(spec.selects.as_ref().and_then(|selects| selects.mode), &mut traced) {
             let before = std::mem::replace(side, rules.clone());
             side.sample = side.sample.or(before.sample);
             side.reports = side.reports.or(before.reports);

@@ -4,7 +4,7 @@ use serde_json::json;
 use super::*;
 
 fn key_of(manifest: &Value) -> ObjectKey {
-    match subject(manifest).expect("readable") {
+    match classify_manifest(manifest).expect("readable") {
         ManifestClass::Known(key) => key,
         other => unreachable!("expected a known kind, got {other:?}"),
     }
@@ -19,7 +19,7 @@ fn an_object_without_a_namespace_is_in_the_default_one() {
 #[test]
 fn names_are_checked_by_kind() {
     let named = |kind: &str, api: &str, name: &str| {
-        subject(&json!({"apiVersion": api, "kind": kind, "metadata": {"name": name, "namespace": "shop"}}))
+        classify_manifest(&json!({"apiVersion": api, "kind": kind, "metadata": {"name": name, "namespace": "shop"}}))
     };
     assert!(named("EndpointSlice", "discovery.k8s.io/v1", "reviews.v1-x2").is_ok());
     assert!(named("EndpointSlice", "discovery.k8s.io/v1", "reviews..v1").is_err());
@@ -49,7 +49,7 @@ fn what_is_no_object_is_told_so() {
         json!({"apiVersion": "v1", "kind": "Service"}),
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": 7}}),
     ] {
-        assert!(subject(&manifest).is_err(), "{manifest}");
+        assert!(classify_manifest(&manifest).is_err(), "{manifest}");
     }
 }
 

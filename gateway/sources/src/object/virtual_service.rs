@@ -149,10 +149,10 @@ impl VirtualServiceRules {
     fn skip_egress_gateway(&mut self) -> bool {
         let of_connections = self.connections.iter().flat_map(|one| one.rules.iter());
         let differ = self.in_mesh != self.at_gateway || self.connections != self.gateway_connections;
-        if !differ || !self.in_mesh.iter().chain(of_connections).any(egress::leads_there) {
+        if !differ || !self.in_mesh.iter().chain(of_connections).any(egress::targets_egress_gateway) {
             return false;
         }
-        self.in_mesh = egress::requests(&self.in_mesh, &self.at_gateway);
+        self.in_mesh = egress::inline_gateway_rules(&self.in_mesh, &self.at_gateway);
         self.at_gateway = self.in_mesh.clone();
         let own = std::mem::take(&mut self.connections);
         self.connections = own.into_iter().map(|own| egress::connection(own, &self.gateway_connections)).collect();

@@ -131,7 +131,7 @@ pub(crate) struct PluginRecord {
 
 impl PluginRecord {
     /// Returns the fallback for an invalid WasmPlugin: a fail-closed plug-in that never runs, so no request passes.
-    pub(crate) fn closed(target: PolicySelector) -> Self {
+    pub(crate) fn fail_closed(target: PolicySelector) -> Self {
         let module = Module { url: String::new(), digest: None };
         let (configuration, environment, traffic) = Default::default();
         let plugin = Plugin {
@@ -198,7 +198,7 @@ pub(crate) fn convert(
         configuration,
         environment: environment(spec.vm_config)?,
         fails_open: spec.fail_strategy == FailStrategy::Open,
-        traffic: traffic(&spec.matches)?,
+        traffic: read_traffic_selectors(&spec.matches)?,
     };
     Ok(PluginRecord { target, plugin: Arc::new(plugin), pull_secret })
 }
@@ -219,7 +219,7 @@ fn url(url: &str) -> Result<String, FieldError> {
         Some(("https" | "oci" | "file", rest)) if !rest.is_empty() => Ok(url.to_owned()),
         // An attacker who replaces the module in transit could run code in the mesh.
         Some(("http", _)) => bad("is not supported: use https, oci or file"),
-        Some(_) => bad("is not an address of https, oci or file"),
+        Some(_) => bad("must use the scheme https, oci or file"),
         None => Ok(format!("oci://{url}")),
     }
 }
@@ -251,7 +251,7 @@ fn environment(config: Option<VmConfig>) -> Result<Vec<(String, String)>, FieldE
     variables.into_iter().map(variable).collect()
 }
 
-fn traffic(selectors: &[TrafficSelector]) -> Result<Vec<plugin::PluginSelector>, FieldError> {
+fn read_traffic_selectors(selectors: &[TrafficSelector]) -> Result<Vec<plugin::PluginSelector>, FieldError> {
     if selectors.len() > TRAFFIC_MAX || selectors.iter().any(|selector| selector.ports.len() > TRAFFIC_MAX) {
         return Err(FieldError::about(
             "match",
@@ -307,7 +307,7 @@ mod tests {
         for (spec, reason) in [
             (json!({}), "url is missing"),
             (json!({"url": "http://plugins.example/a.wasm"}), "use https"),
-            (json!({"url": "s3://a"}), "no address"),
+            (json!({"url": "s3://a"}), "must use the scheme"),
             (json!({"url": url, "type": "NETWORK"}), "not supported"),
             (json!({"url": url, "imagePullSecret": "other/login"}), "imagePullSecret"),
             (json!({"url": url, "sha256": "abc"}), "hexadecimal"),

@@ -31,7 +31,7 @@ impl GatewaySnapshot {
     }
 
     /// Returns the gateways to which a root's key must be sealed.
-    fn keeping(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
+    fn keeper_gateways(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
         let keepers = self.registry.keepers(&self.status.voters.iter().copied().collect());
         self.registry.members().filter(move |(id, _)| keepers.contains(id))
     }
@@ -39,7 +39,7 @@ impl GatewaySnapshot {
     pub(super) fn keepers(&self) -> Result<Keepers, AdminError> {
         let federation = self.federation()?.domain.clone();
         let keeper = |(node, record): (&NodeId, &NodeRecord)| Keeper { node: *node, sealing_key: record.sealing_key };
-        Ok(Keepers { federation, keepers: self.keeping().map(keeper).collect() })
+        Ok(Keepers { federation, keepers: self.keeper_gateways().map(keeper).collect() })
     }
 }
 
@@ -53,26 +53,26 @@ pub(super) fn is_such(root: &Root, next: &NextRoot) -> bool {
 }
 
 /// Builds the requested root. Without a request, creates a sealed one, unless the current root is offline.
-pub(super) fn make(
-    reading: &GatewaySnapshot,
+pub(super) fn build_root(
+    snapshot: &GatewaySnapshot,
     opening_key: &OpeningKey,
     next: Option<NextRoot>,
 ) -> Result<Root, AdminError> {
-    let present = reading.federation()?.trust.issuer();
+    let present = snapshot.federation()?.trust.issuer();
     match next {
         None if present.custody == Custody::Offline => Err(conflict(
             "the root's key is with the operator, and so is the next one's: say where that is, with \
              --root offline --root-cert FILE, or --root sealed for one that the federation keeps itself",
         )),
-        None | Some(NextRoot::Sealed) => generate_root(reading),
+        None | Some(NextRoot::Sealed) => generate_root(snapshot),
         Some(NextRoot::Offline { certificate }) => {
-            let key = check(reading, &certificate.0)?;
+            let key = check_root_certificate(snapshot, &certificate.0)?;
             Ok(Root { certificate, key, custody: Custody::Offline })
         }
         Some(NextRoot::Own { certificate, envelopes }) => {
-            let key = check(reading, &certificate.0)?;
+            let key = check_root_certificate(snapshot, &certificate.0)?;
             accept_operator_root(
-                reading,
+                snapshot,
                 opening_key,
                 Root { certificate, key, custody: Custody::Sealed { envelopes } },
             )
@@ -80,14 +80,14 @@ pub(super) fn make(
     }
 }
 
-fn check(reading: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, AdminError> {
-    let domain = &reading.federation()?.domain;
+fn check_root_certificate(snapshot: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, AdminError> {
+    let domain = &snapshot.federation()?.domain;
     let checked = RootCertificate::new(certificate.to_vec(), domain, SystemTime::now());
     checked.map(|root| root.key()).map_err(conflict)
 }
 
 fn check_is_keeper(reading: &GatewaySnapshot) -> Result<(), AdminError> {
-    if reading.keeping().any(|(id, _)| *id == reading.status.node) {
+    if reading.keeper_gateways().any(|(id, _)| *id == reading.status.node) {
         return Ok(());
     }
     Err(conflict(
@@ -102,7 +102,7 @@ fn generate_root(reading: &GatewaySnapshot) -> Result<Root, AdminError> {
     let failed = |error: IdentityError| AdminError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
     let authority = RootAuthority::create(&reading.federation()?.domain, SystemTime::now()).map_err(failed)?;
     let seal = |(id, node): (&NodeId, &NodeRecord)| Ok((*id, authority.seal(*id, &node.sealing_key).map_err(failed)?));
-    let envelopes = Envelopes(reading.keeping().map(seal).collect::<Result<BTreeMap<_, _>, AdminError>>()?);
+    let envelopes = Envelopes(reading.keeper_gateways().map(seal).collect::<Result<BTreeMap<_, _>, AdminError>>()?);
     let custody = Custody::Sealed { envelopes };
     Ok(Root { certificate: authority.certificate().to_vec().into(), key: authority.digest(), custody })
 }
@@ -112,7 +112,7 @@ fn generate_root(reading: &GatewaySnapshot) -> Result<Root, AdminError> {
 fn accept_operator_root(reading: &GatewaySnapshot, opening_key: &OpeningKey, root: Root) -> Result<Root, AdminError> {
     check_is_keeper(reading)?;
     let Custody::Sealed { envelopes } = &root.custody else { return Ok(root) };
-    let keepers: BTreeSet<NodeId> = reading.keeping().map(|(id, _)| *id).collect();
+    let keepers: BTreeSet<NodeId> = reading.keeper_gateways().map(|(id, _)| *id).collect();
     if !envelopes.0.keys().eq(&keepers) {
         return Err(conflict("the keepers of the root's key have changed: run this again"));
     }

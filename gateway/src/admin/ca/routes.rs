@@ -56,5 +56,5 @@ async fn advance(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RotationChanged>, AdminError> {
-    super::advance(&state, read_json("advance", body)?).await.map(Json)
+    super::advance_rotation(&state, read_json("advance", body)?).await.map(Json)
 }

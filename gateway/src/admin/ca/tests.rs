@@ -48,14 +48,15 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
     assert_eq!((ca.roots[1].custody, keepers), (api::Custody::Sealed, vec![1]), "sealed to those that vote");
 
     world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
-    let refused = advance(&world.state, advance_request(root, RotationPhase::Distribute, &[]))
+    let refused = advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &[]))
         .await
         .expect_err("us-west is missing");
     assert_eq!(refused.status, StatusCode::CONFLICT);
     assert!(refused.message.starts_with("us-west has not done its part"), "{}", refused.message);
     world.acknowledge("us-west", 2, root, RotationPhase::Distribute);
-    let gone_on =
-        advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"])).await.expect("all have");
+    let gone_on = advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"]))
+        .await
+        .expect("all have");
     assert_eq!(
         gone_on,
         api::RotationChanged { changed: true, fenced: Vec::new(), skipped: Vec::new() },
@@ -64,7 +65,7 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
     assert_eq!(world.ca().rotation.map(|rotation| rotation.phase), Some(RotationPhase::Reissue));
 
     // A retry after a lost response must not advance another phase.
-    let again = advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"]))
+    let again = advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"]))
         .await
         .expect("done already");
     assert_eq!(again, api::RotationChanged { changed: false, fenced: Vec::new(), skipped: Vec::new() });
@@ -82,8 +83,9 @@ async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
     let world = World::sample();
     let root = start(&world.state, None).await.expect("begun").root;
     world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
-    let gone_on =
-        advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"])).await.expect("fenced");
+    let gone_on = advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"]))
+        .await
+        .expect("fenced");
     assert_eq!(gone_on.fenced, ["us-west".parse().expect("valid")]);
     let clusters = world.ca().rotation.expect("under way").clusters;
     let names: Vec<_> = clusters.iter().map(|cluster| cluster.name.as_str()).collect();
@@ -155,7 +157,7 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
     for (cluster, node) in [("us-east", 1), ("us-west", 2)] {
         world.acknowledge(cluster, node, root, RotationPhase::Distribute);
     }
-    advance(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
+    advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
     let unsigned = |world: &World| {
         let clusters = world.ca().rotation.expect("under way").clusters;
         clusters.iter().map(|cluster| (cluster.name.to_string(), cluster.unsigned)).collect::<Vec<_>>()
@@ -164,7 +166,7 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
     world.apply_from("us-west", Command::RequestCertificates { node: 2, requests: fixture::requests(12) });
     assert_eq!(unsigned(&world), [("us-east".to_owned(), false), ("us-west".to_owned(), true)]);
     let both = advance_request(root, RotationPhase::Reissue, &["us-east", "us-west"]);
-    let waits = advance(&world.state, both).await.expect_err("the operator has to sign");
+    let waits = advance_rotation(&world.state, both).await.expect_err("the operator has to sign");
     assert!(waits.message.starts_with("us-west waits for the root, whose key is offline"), "{}", waits.message);
 
     for (cluster, node, key) in [("us-east", 1, 11), ("us-west", 2, 12)] {
@@ -175,7 +177,7 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
         world.apply_from("us-east", Command::Issue { node, authority_key, certificates });
         world.acknowledge(cluster, node, root, RotationPhase::Reissue);
     }
-    advance(&world.state, advance_request(root, RotationPhase::Reissue, &[])).await.expect("all have");
+    advance_rotation(&world.state, advance_request(root, RotationPhase::Reissue, &[])).await.expect("all have");
     let unsaid = start(&world.state, None).await.expect_err("where is the next one?");
     assert!(unsaid.message.contains("--root offline --root-cert FILE"), "{}", unsaid.message);
     start(&world.state, Some(api::NextRoot::Sealed)).await.expect("begun");
@@ -197,6 +199,6 @@ async fn open_tokens_of_the_old_root_are_counted() {
     assert_eq!(world.ca().outdated_tokens, 0, "the old root signs still");
     world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
     world.acknowledge("us-west", 2, root, RotationPhase::Distribute);
-    advance(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
+    advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
     assert_eq!(world.ca().outdated_tokens, 1);
 }

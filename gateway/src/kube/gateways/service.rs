@@ -13,7 +13,8 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::ingress::{IngressService, StatusReason};
 use isthmus_sources::{
-    CLAIMS_ANNOTATION, INVALID_PARAMETERS, ISTIO_ONLY, SERVES_ANNOTATION, SHARED_SERVICE, claims_of, name_in_istio,
+    CLAIMS_ANNOTATION, INVALID_PARAMETERS, ISTIO_ONLY, SERVES_ANNOTATION, SHARED_SERVICE, listener_claims,
+    name_in_istio,
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{DeleteParams, Patch, PatchParams};
@@ -96,7 +97,7 @@ impl TargetPorts {
 
 /// Builds a Service manifest without owner references or Isthmus annotations. Later `settings` override earlier
 /// settings.
-fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[ServiceFields]) -> Value {
+fn service_manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[ServiceFields]) -> Value {
     let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
     let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
     settings.iter().for_each(|settings| settings.write_to(&mut service));
@@ -202,13 +203,15 @@ impl InPod {
             return Ok(troubles);
         }
         let (owners, east_west) = (self.owners().await?, services.get_opt(EAST_WEST_SERVICE).await?);
-        let (kind, claims) = (east_west.and_then(|service| service.spec?.type_), claims_of(&catalog.gateways));
+        let (kind, claims) = (east_west.and_then(|service| service.spec?.type_), listener_claims(&catalog.gateways));
         for (gateway, ports) in wanted.iter().filter(|(_, ports)| !ports.is_empty()) {
             let ports = written.targets.assign(gateway.as_ref(), ports, &catalog.ingress_services);
             let writing = async {
-                let (name, settings) =
-                    (service_name(gateway.as_ref()), self.settings(gateway.as_ref(), catalog, limits).await?);
-                let mut service = manifest(&name, kind.as_deref().unwrap_or("LoadBalancer"), &ports, &settings);
+                let (name, settings) = (
+                    service_name(gateway.as_ref()),
+                    self.read_service_settings(gateway.as_ref(), catalog, limits).await?,
+                );
+                let mut service = service_manifest(&name, kind.as_deref().unwrap_or("LoadBalancer"), &ports, &settings);
                 let (metadata, shared) =
                     (&mut service["metadata"], if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY });
                 metadata["annotations"][SERVES_ANNOTATION] =
@@ -244,7 +247,7 @@ impl InPod {
     }
 
     /// Returns the Service settings of the GatewayClass, then of the Gateway. Empty for the shared Service.
-    async fn settings(
+    async fn read_service_settings(
         &self,
         gateway: Option<&NamespacedName>,
         catalog: &LocalCatalog,
@@ -295,7 +298,7 @@ mod tests {
             json!({ "spec": { "type": "ClusterIP" } }),
         );
         let settings = [class, team].map(|settings| ServiceFields::read(&settings).expect("valid"));
-        let service = manifest("gw", "LoadBalancer", &[], &settings);
+        let service = service_manifest("gw", "LoadBalancer", &[], &settings);
         assert_eq!(service["metadata"]["annotations"], json!({ "a": "b" }));
         assert_eq!(Vec::from_iter(service["spec"].as_object().expect("fields").keys()), ["ports", "selector", "type"]);
     }

@@ -126,14 +126,14 @@ fn restricts_access(name: &str, value: &Value, of_class: Option<&Value>) -> bool
     if !SOURCE_RANGE_FIELDS.contains(&name) {
         return name == "spec/type" && *value == "ClusterIP";
     }
-    let (own, wider) = (networks(value), of_class.map(networks));
+    let (own, wider) = (parse_cidrs(value), of_class.map(parse_cidrs));
     let is_within = |own: &IpNet| wider.as_ref().is_none_or(|all| all.iter().flatten().any(|one| one.contains(own)));
     // An empty list admits all clients.
     own.is_some_and(|own| !own.is_empty() && own.iter().all(is_within))
 }
 
 /// Parses CIDRs from a list or a comma-separated string. Returns `None` if any is invalid.
-fn networks(value: &Value) -> Option<Vec<IpNet>> {
+fn parse_cidrs(value: &Value) -> Option<Vec<IpNet>> {
     let texts = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     texts
         .iter()

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{GROUP, Troubles};
 use crate::kube::UnusableSecrets;
-use crate::kube::status::{StatusCondition, WatchedObject, now, written};
+use crate::kube::status::{StatusCondition, WatchedObject, now, serialize_conditions};
 
 /// The condition reason for an object with listeners that are not served.
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
@@ -26,8 +26,13 @@ pub(super) fn condition(kind: &'static str, refusal: Option<StatusReason>) -> St
     }
 }
 
-fn conditions(own: &[StatusCondition], known: &WatchedObject, before: &Value) -> Vec<Value> {
-    written(own, known.generation, before["conditions"].as_array().map(Vec::as_slice).unwrap_or_default(), &now())
+fn conditions_json(own: &[StatusCondition], known: &WatchedObject, before: &Value) -> Vec<Value> {
+    serialize_conditions(
+        own,
+        known.generation,
+        before["conditions"].as_array().map(Vec::as_slice).unwrap_or_default(),
+        &now(),
+    )
 }
 
 /// The state from which a status is derived.
@@ -41,7 +46,7 @@ pub(super) struct StatusInputs<'a> {
 
 impl StatusInputs<'_> {
     /// Returns the conditions `Accepted`, `ResolvedRefs`, `Programmed` and `Conflicted` of a listener.
-    fn listener(&self, listener: &IngressListener) -> [StatusCondition; 4] {
+    fn listener_conditions(&self, listener: &IngressListener) -> [StatusCondition; 4] {
         let UnusableSecrets { secrets, authorities } = self.unusable;
         let of_secret = listener.secrets.iter().find_map(|secret| secrets.get(secret));
         let of_authority =
@@ -76,10 +81,11 @@ impl StatusInputs<'_> {
     }
 
     /// Returns the condition `Accepted` of a Gateway or ListenerSet.
-    fn accepted(&self, name: &NamespacedName, gateway: &IngressGateway) -> StatusCondition {
+    fn accepted_condition(&self, name: &NamespacedName, gateway: &IngressGateway) -> StatusCondition {
         // A Gateway stays accepted while it waits for a certificate, because cert-manager needs its other listeners.
         let decisive = if gateway.parent.is_some() { 2 } else { 0 };
-        let refused = gateway.listeners.iter().filter(|listener| !self.listener(listener)[decisive].is_true).count();
+        let refused =
+            gateway.listeners.iter().filter(|listener| !self.listener_conditions(listener)[decisive].is_true).count();
         let invalid = self.troubles.get(name).filter(|trouble| trouble.reason == INVALID_PARAMETERS);
         match gateway.refused.as_ref().or(invalid) {
             Some(refusal) => condition("Accepted", Some(refusal.clone())),
@@ -136,10 +142,10 @@ impl StatusInputs<'_> {
                 "name": listener.name,
                 "supportedKinds": listener.kinds.iter().map(|kind| json!({ "group": GROUP, "kind": kind.text() })).collect::<Value>(),
                 "attachedRoutes": listener.routes,
-                "conditions": conditions(&self.listener(listener), known, named.unwrap_or(&Value::Null)),
+                "conditions": conditions_json(&self.listener_conditions(listener), known, named.unwrap_or(&Value::Null)),
             })
         });
-        let accepted = self.accepted(name, gateway);
+        let accepted = self.accepted_condition(name, gateway);
         let (addresses, unreachable) = self.addresses(gateway.parent.as_ref().unwrap_or(name), &gateway.listeners);
         let reason = if gateway.parent.is_some() { &accepted.reason } else { INVALID };
         let refused = (!accepted.is_true).then(|| StatusReason::new(reason, accepted.message.clone()));
@@ -150,7 +156,8 @@ impl StatusInputs<'_> {
             status["addresses"] =
                 addresses.iter().map(|address| json!({ "type": kind(address), "value": address })).collect();
             let sets = self.catalog.gateways.iter().filter(|(_, set)| set.parent.as_ref() == Some(name));
-            status["attachedListenerSets"] = sets.filter(|(name, set)| self.accepted(name, set).is_true).count().into();
+            status["attachedListenerSets"] =
+                sets.filter(|(name, set)| self.accepted_condition(name, set).is_true).count().into();
             if gateway
                 .listeners
                 .iter()
@@ -167,7 +174,7 @@ impl StatusInputs<'_> {
                 });
             }
         }
-        status["conditions"] = conditions(&own, known, before).into();
+        status["conditions"] = conditions_json(&own, known, before).into();
         Some(status)
     }
 }
@@ -205,8 +212,8 @@ mod tests {
         let name = NamespacedName::try_from("shop/public".to_owned()).expect("valid");
         let gateway = IngressGateway { health_path: Some(Err("no path".to_owned())), ..IngressGateway::default() };
         let (catalog, unusable, troubles) = &Default::default();
-        let accepted =
-            StatusInputs { catalog, unusable, troubles, node: [10, 0, 0, 1].into() }.accepted(&name, &gateway);
+        let accepted = StatusInputs { catalog, unusable, troubles, node: [10, 0, 0, 1].into() }
+            .accepted_condition(&name, &gateway);
         assert_eq!((accepted.is_true, accepted.message.as_str()), (true, "no path"));
     }
 

@@ -75,13 +75,13 @@ pub(super) struct IngressCertificates {
     usable: BTreeMap<NamespacedName, [Vec<u8>; 2]>,
 }
 
-fn chains(view: &View) -> TlsChains {
+fn terminated_chains(view: &View) -> TlsChains {
     let chains = view.ingress_ports.iter().flat_map(|(name, port)| port.chains().map(move |chain| (name, chain)));
     let chains = chains.filter(|(_, chain)| chain.protocol.is_terminated());
     chains.map(|(name, chain)| ((name.clone(), chain.name.clone()), chain.tls.clone())).collect()
 }
 
-fn authorities(tls: &ChainTls) -> impl Iterator<Item = &CaBundleRef> {
+fn client_ca_refs(tls: &ChainTls) -> impl Iterator<Item = &CaBundleRef> {
     tls.clients.iter().flat_map(|clients| &clients.authorities)
 }
 
@@ -101,15 +101,15 @@ impl IngressCertificates {
         loop {
             let current = view.borrow_and_update().clone();
             let (wanted, mut seen, is_due) =
-                (chains(&current), current.ingress_ports.clone(), look_at <= Instant::now());
+                (terminated_chains(&current), current.ingress_ports.clone(), look_at <= Instant::now());
             drop(current);
-            self.read(&wanted, is_due).await;
-            let (found, now) = (self.check(&wanted), Instant::now());
+            self.refresh_objects(&wanted, is_due).await;
+            let (found, now) = (self.validate_secrets(&wanted), Instant::now());
             let unusable = UnusableSecrets {
                 secrets: secrets.report(found.secrets, now),
                 authorities: authorities.report(found.authorities, now),
             };
-            ports.set_certificates(self.make(&wanted));
+            ports.set_certificates(self.build_tls_configs(&wanted));
             look_at = if is_due { Instant::now() + LOOK_INTERVAL } else { look_at };
             let next = if unusable == UnusableSecrets::default() {
                 look_at
@@ -120,7 +120,7 @@ impl IngressCertificates {
             // Most changes concern routes or endpoints.
             let has_changed = |view: &Arc<View>| {
                 !Arc::ptr_eq(&std::mem::replace(&mut seen, view.ingress_ports.clone()), &view.ingress_ports)
-                    && chains(view) != wanted
+                    && terminated_chains(view) != wanted
             };
             if timeout_at(next, view.wait_for(has_changed)).await.is_ok_and(|changed| changed.is_err()) {
                 return;
@@ -129,10 +129,10 @@ impl IngressCertificates {
     }
 
     /// Reads the objects that are new or missing, or with `is_due` all.
-    async fn read(&mut self, wanted: &TlsChains, is_due: bool) {
+    async fn refresh_objects(&mut self, wanted: &TlsChains, reread_all: bool) {
         let named = wanted
             .values()
-            .flat_map(|tls| tls.secrets.iter().cloned().map(CaBundleRef::Secret).chain(authorities(tls).cloned()));
+            .flat_map(|tls| tls.secrets.iter().cloned().map(CaBundleRef::Secret).chain(client_ca_refs(tls).cloned()));
         let named: BTreeSet<CaBundleRef> = named.collect();
         let admitted = OBJECTS.admit(named.iter().map(|object| (&object.name().namespace, object, 1)));
         self.objects.retain(|object, _| named.contains(object));
@@ -140,7 +140,7 @@ impl IngressCertificates {
             let is_known = self.objects.get(object).is_some_and(Result::is_ok);
             let entries = match object.name() {
                 name if !admitted.contains(object) => Err(OBJECTS.left_out(&name.namespace)),
-                _ if is_known && !is_due => continue,
+                _ if is_known && !reread_all => continue,
                 _ => match self.get(object).await {
                     Err(_) if is_known => continue,
                     found => found.unwrap_or_else(|error| Err(cause(error))),
@@ -153,17 +153,17 @@ impl IngressCertificates {
     async fn get(&self, object: &CaBundleRef) -> Result<ObjectData, Error> {
         let NamespacedName { namespace, name } = object.name();
         if let CaBundleRef::BesideSecret(_) = object
-            && let Some(beside) = self.find(true, namespace, &format!("{name}-cacert")).await?
+            && let Some(beside) = self.fetch_object(true, namespace, &format!("{name}-cacert")).await?
         {
             return Ok(beside);
         }
         let is_secret = !matches!(object, CaBundleRef::ConfigMap(_));
         let missing = || Err(format!("there is no {} {name}", if is_secret { "Secret" } else { "ConfigMap" }));
-        Ok(self.find(is_secret, namespace, name).await?.unwrap_or_else(missing))
+        Ok(self.fetch_object(is_secret, namespace, name).await?.unwrap_or_else(missing))
     }
 
     /// Returns `None` only if the object is known not to exist.
-    async fn find(&self, is_secret: bool, namespace: &Label, name: &str) -> Result<Option<ObjectData>, Error> {
+    async fn fetch_object(&self, is_secret: bool, namespace: &Label, name: &str) -> Result<Option<ObjectData>, Error> {
         let (kind, found) = if is_secret {
             let found = Api::<Secret>::namespaced(self.client.clone(), namespace.as_str()).get_opt(name).await;
             let entries =
@@ -186,7 +186,7 @@ impl IngressCertificates {
         }
     }
 
-    fn entry(&self, object: &CaBundleRef, names: [&str; 2]) -> Result<&[u8], String> {
+    fn data_entry(&self, object: &CaBundleRef, names: [&str; 2]) -> Result<&[u8], String> {
         let entries = self.objects.get(object).ok_or_else(String::new)?.as_ref().map_err(Clone::clone)?;
         let entry = names.iter().find_map(|name| entries.get(*name));
         entry.map(Vec::as_slice).ok_or_else(|| format!("{} has no entry {}", object.name(), names[0]))
@@ -194,16 +194,17 @@ impl IngressCertificates {
 
     /// Notes the usable certificates, and returns the problems. A Secret that is spoiled keeps its last certificate, but one
     /// that is gone does not.
-    fn check(&mut self, wanted: &TlsChains) -> UnusableSecrets {
+    fn validate_secrets(&mut self, wanted: &TlsChains) -> UnusableSecrets {
         let (mut unusable, mut usable) = (UnusableSecrets::default(), BTreeMap::new());
         for name in wanted.values().flat_map(|tls| &tls.secrets).collect::<BTreeSet<_>>() {
             let (object, known) = (CaBundleRef::Secret(name.clone()), self.usable.remove(name));
-            let read =
-                self.entry(&object, CHAIN).and_then(|chain| Ok([chain.to_vec(), self.entry(&object, KEY)?.to_vec()]));
+            let read = self
+                .data_entry(&object, CHAIN)
+                .and_then(|chain| Ok([chain.to_vec(), self.data_entry(&object, KEY)?.to_vec()]));
             let failure = match &read {
                 Ok(pair) if known.as_ref() == Some(pair) => None,
                 Ok(pair) => PublicCertificates::default()
-                    .set_certificates([certificate(name, pair)])
+                    .set_certificates([inline_certificate(name, pair)])
                     .failed
                     .first()
                     .map(ToString::to_string),
@@ -217,10 +218,10 @@ impl IngressCertificates {
             unusable.secrets.extend(failure.map(|reason| (name.clone(), reason)));
         }
         self.usable = usable;
-        for object in wanted.values().flat_map(|tls| authorities(tls)).collect::<BTreeSet<_>>() {
+        for object in wanted.values().flat_map(|tls| client_ca_refs(tls)).collect::<BTreeSet<_>>() {
             let invalid = || format!("{} has no certificate of an authority", object.name());
             let read = self
-                .entry(object, AUTHORITIES)
+                .data_entry(object, AUTHORITIES)
                 .and_then(|pem| ClientAuthorities::new(pem, ClientMode::Valid).ok_or_else(invalid));
             unusable.authorities.extend(read.err().map(|reason| (object.clone(), reason)));
         }
@@ -228,11 +229,11 @@ impl IngressCertificates {
     }
 
     /// Returns the TLS of each chain. One whose clients cannot be checked has none.
-    fn make(&mut self, wanted: &TlsChains) -> ChainCertificates {
+    fn build_tls_configs(&mut self, wanted: &TlsChains) -> ChainCertificates {
         let (mut before, mut all) = (std::mem::take(&mut self.made), ChainCertificates::new());
         for (name, settings) in wanted {
-            let pem = authorities(settings)
-                .filter_map(|object| self.entry(object, AUTHORITIES).ok())
+            let pem = client_ca_refs(settings)
+                .filter_map(|object| self.data_entry(object, AUTHORITIES).ok())
                 .collect::<Vec<_>>()
                 .join(&b'\n');
             let pairs = || settings.secrets.iter().filter_map(|secret| self.usable.get_key_value(secret));
@@ -244,7 +245,7 @@ impl IngressCertificates {
                 let clients =
                     settings.clients.as_ref().map(|clients| ClientAuthorities::new(&pem, clients.mode).ok_or(()));
                 let certificates = PublicCertificates::default();
-                certificates.set_certificates(pairs().map(|(secret, pair)| certificate(secret, pair)));
+                certificates.set_certificates(pairs().map(|(secret, pair)| inline_certificate(secret, pair)));
                 let options = IngressTlsOptions {
                     is_tls13_only: settings.is_tls13_only,
                     is_http: settings.is_http,
@@ -260,7 +261,7 @@ impl IngressCertificates {
     }
 }
 
-fn certificate<'a>(secret: &NamespacedName, [chain, key]: &'a [Vec<u8>; 2]) -> InlineCertificate<'a> {
+fn inline_certificate<'a>(secret: &NamespacedName, [chain, key]: &'a [Vec<u8>; 2]) -> InlineCertificate<'a> {
     InlineCertificate { name: secret.to_string().into(), chain, key }
 }
 

@@ -13,7 +13,7 @@ const DEFAULT_UID_RANGE: RangeInclusive<u32> = 1..=61_337;
 
 /// Returns the highest UID in the namespace's `range` that `spec` does not use. OpenShift assigns the lowest UID to
 /// applications.
-pub(super) fn choose(spec: &Value, range: Option<&str>) -> u32 {
+pub(super) fn choose_uid(spec: &Value, range: Option<&str>) -> u32 {
     let containers = ["containers", "initContainers"].into_iter().filter_map(|list| spec[list].as_array()).flatten();
     let taken: Vec<&Value> = containers.chain([spec]).map(|owner| &owner["securityContext"]["runAsUser"]).collect();
     let mut users = range.and_then(parse).into_iter().chain([DEFAULT_UID_RANGE]).flat_map(Iterator::rev);
@@ -35,18 +35,18 @@ mod tests {
     #[test]
     fn sidecar_uid_differs_from_uids_of_other_containers() {
         let user = |user: u32| json!({ "runAsUser": user });
-        assert_eq!(choose(&json!({ "securityContext": user(1337) }), None), 61_337);
+        assert_eq!(choose_uid(&json!({ "securityContext": user(1337) }), None), 61_337);
         let spec = json!({
             "securityContext": user(61_337),
             "initContainers": [{ "securityContext": user(61_336) }],
             "containers": [{ "securityContext": user(61_335) }],
         });
-        assert_eq!(choose(&spec, None), 61_334);
+        assert_eq!(choose_uid(&spec, None), 61_334);
     }
 
     #[test]
     fn sidecar_uid_is_highest_of_namespace_range_or_default() {
-        let users = ["1000680000/10000", "5000-5999", "0/1", "many"].map(|range| choose(&json!({}), Some(range)));
+        let users = ["1000680000/10000", "5000-5999", "0/1", "many"].map(|range| choose_uid(&json!({}), Some(range)));
         assert_eq!(users, [1_000_689_999, 5999, 61_337, 61_337]);
     }
 }

@@ -5,7 +5,7 @@ use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::registry::import::describe_conflicts;
 use serde_json::Value;
 
-use crate::kube::status::{StatusCondition, written};
+use crate::kube::status::{StatusCondition, serialize_conditions};
 
 /// The state of a ServiceExport in its own cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(super) fn status(
         StatusCondition { kind: "Ready", is_true: ready.0, reason: ready.1.into(), message: ready.2.to_owned() },
         StatusCondition { kind: "Conflict", is_true: conflict.0, reason: conflict.1, message },
     ];
-    written(&conditions, generation, known, now)
+    serialize_conditions(&conditions, generation, known, now)
 }
 
 #[cfg(test)]

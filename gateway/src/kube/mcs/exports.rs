@@ -75,7 +75,7 @@ impl InPod {
                 } else if let Some((_, why)) = absent.get(name) {
                     why.clone()
                 } else {
-                    match self.missing(name).await {
+                    match self.explain_missing_service(name).await {
                         Ok(why) => {
                             absent.insert(name.clone(), (Instant::now(), why.clone()));
                             why
@@ -111,7 +111,7 @@ impl InPod {
     }
 
     /// Why an export has no service.
-    async fn missing(&self, name: &ServiceName) -> Result<ExportState, Error> {
+    async fn explain_missing_service(&self, name: &ServiceName) -> Result<ExportState, Error> {
         let services: Api<Service> = Api::namespaced(self.client.clone(), name.namespace.as_str());
         let named = ListParams::default().fields(&format!("metadata.name={}", name.name));
         let found = services.list(&named).await?.items.pop();

@@ -123,7 +123,7 @@ pub(super) struct GatewaySlice<'a> {
 }
 
 impl GatewaySlice<'_> {
-    pub(super) fn object(&self, name: &str, family: Family, gateways: &BTreeSet<IpAddr>) -> Value {
+    pub(super) fn to_manifest(&self, name: &str, family: Family, gateways: &BTreeSet<IpAddr>) -> Value {
         let conditions = match self.is_ready {
             true => json!({ "ready": true }),
             false => json!({ "ready": false, "serving": true, "terminating": true }),

@@ -150,7 +150,7 @@ pub(super) struct PlanInputs<'a> {
 }
 
 /// All objects that the cluster should have.
-pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<McsObjectKey, DesiredObject> {
+pub(super) fn desired_objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<McsObjectKey, DesiredObject> {
     let PlanInputs { exports, imports, .. } = known;
     assigned.adopt_existing_ports(imports);
     let (mut objects, addressed) = (BTreeMap::new(), instances_within_limits(known.headless, assigned));
@@ -161,7 +161,7 @@ pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMa
         let imported = ImportedService::from_exports(offers);
         if imported.settings.headless {
             for (cluster, offer) in offers.iter() {
-                let aliases = offer.export.instances().map(|hostname| name.instance_alias(cluster, hostname));
+                let aliases = offer.export.instance_hostnames().map(|hostname| name.instance_alias(cluster, hostname));
                 assigned.listed_instances.extend(aliases.map(|alias| instance_service_name(&alias)));
             }
             for instance in addressed.get(name).into_iter().flatten() {
@@ -208,7 +208,7 @@ fn instances_within_limits<'a>(
     addressed
 }
 
-fn add(
+fn add_object(
     objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
     kind: McsKind,
     namespace: &str,
@@ -249,7 +249,13 @@ fn add_address<'a>(
     if numbered.is_empty() {
         return Err(NoPorts);
     }
-    add(objects, McsKind::Service, NAMESPACE, derived.clone(), service(of, meant, &derived, &numbered, imported));
+    add_object(
+        objects,
+        McsKind::Service,
+        NAMESPACE,
+        derived.clone(),
+        service(of, meant, &derived, &numbered, imported),
+    );
     let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else {
         return Ok(None);
     };
@@ -271,8 +277,8 @@ fn add_slices(
 ) {
     for family in Family::of_all(gateways) {
         let name = format!("{prefix}-{}", family.short());
-        let object = slice.object(&name, family, gateways);
-        add(objects, McsKind::EndpointSlice, slice.namespace, name, object);
+        let object = slice.to_manifest(&name, family, gateways);
+        add_object(objects, McsKind::EndpointSlice, slice.namespace, name, object);
     }
 }
 
@@ -325,7 +331,13 @@ fn add_service(
         Ok(None) => return,
         Err(NoPorts) => {
             let reason = if imported.ports.is_empty() { "NoTcpPorts" } else { "PortsExhausted" };
-            let status = import_status(offers, Err((reason, "the service has no address, because it has no TCP port or the gateway has no free port for it")));
+            let status = import_status(
+                offers,
+                Err((
+                    reason,
+                    "the service has no address, because it has no TCP port or the gateway has no free port for it",
+                )),
+            );
             return add_import(objects, name, service_import(name, imported, &[], &[]), status);
         }
     };
@@ -338,7 +350,7 @@ fn add_service(
             let endpoints = vec![json!({ "addresses": [address], "conditions": { "ready": true } })];
             let ports = slice_ports(&imported.ports, |port| port);
             let slice = mcs_slice(name, cluster, &slice_name, Family::of(address), endpoints, ports);
-            add(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
+            add_object(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }
@@ -376,7 +388,7 @@ fn add_headless(
                 })
             });
             let slice = mcs_slice(name, cluster, &slice_name, *family, endpoints.collect(), ports);
-            add(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
+            add_object(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }

@@ -25,24 +25,24 @@ pub(super) struct NamespaceProcess {
     namespace: u64,
 }
 
-fn path(pid: u32, file: &str) -> PathBuf {
+fn proc_path(pid: u32, file: &str) -> PathBuf {
     format!("/proc/{pid}/{file}").into()
 }
 
 /// The inode of the node's own network namespace.
-pub(super) fn of_host() -> anyhow::Result<u64> {
+pub(super) fn host_namespace_inode() -> anyhow::Result<u64> {
     ensure!(std::process::id() != 1, "the node's processes are hidden: the pod needs hostPID");
-    let namespace = fs::metadata(path(1, "ns/net"));
+    let namespace = fs::metadata(proc_path(1, "ns/net"));
     Ok(namespace.context("cannot see the node's network namespace: the pod needs the capability SYS_PTRACE")?.ino())
 }
 
 /// Maps each pod UID to the pod's oldest process outside the network namespace `host`. Newer processes may have created
 /// their own namespaces, and the container runtime's processes are in `host`.
-pub(super) fn by_pod(host: u64) -> BTreeMap<String, NamespaceProcess> {
+pub(super) fn processes_by_pod(host: u64) -> BTreeMap<String, NamespaceProcess> {
     let pids =
         fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let holder = |pid| {
-        let (uid, namespace) = (pod_uid_of_process(pid)?, fs::metadata(path(pid, "ns/net")).ok()?.ino());
+        let (uid, namespace) = (pod_uid_of_process(pid)?, fs::metadata(proc_path(pid, "ns/net")).ok()?.ino());
         Some((uid, NamespaceProcess { pid, start_time: read_start_time(pid)?, namespace }))
             .filter(|_| namespace != host)
     };
@@ -59,7 +59,7 @@ impl NamespaceProcess {
 
     /// Runs `work` on a thread in the namespace, which belongs to the pod `uid`. Programs that it starts run there too.
     pub(super) fn enter(self, uid: &str, work: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
-        let namespace = File::open(path(self.pid, "ns/net")).context("the pod's process has exited")?;
+        let namespace = File::open(proc_path(self.pid, "ns/net")).context("the pod's process has exited")?;
         let is_same = namespace.metadata()?.ino() == self.namespace && self.is_running();
         ensure!(is_same && pod_uid_of_process(self.pid).as_deref() == Some(uid), "the pod's process has exited");
         let inside = || {
@@ -75,12 +75,12 @@ impl NamespaceProcess {
 /// Returns a process's start time: field 22 of `stat` (proc_pid_stat(5)). Fields are counted from the end of the
 /// program name, which may contain any character.
 fn read_start_time(pid: u32) -> Option<u64> {
-    let stat = fs::read(path(pid, "stat")).ok()?;
+    let stat = fs::read(proc_path(pid, "stat")).ok()?;
     String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }
 
 fn pod_uid_of_process(pid: u32) -> Option<String> {
-    pod_uid_in_cgroups(&String::from_utf8_lossy(&fs::read(path(pid, "cgroup")).ok()?))
+    pod_uid_in_cgroups(&String::from_utf8_lossy(&fs::read(proc_path(pid, "cgroup")).ok()?))
 }
 
 /// Returns the first pod UID in cgroup paths: `pod<uid>`, with underscores under systemd. Later matches are ignored,

@@ -117,7 +117,7 @@ impl RelayAttachment {
 
     /// Replaces closed spare connections, and the oldest spare if it has expired. Returns `false` if the attachment has
     /// ended.
-    pub(super) fn maintain(&self, needs_spares: bool) -> bool {
+    pub(super) fn maintain_pool(&self, needs_spares: bool) -> bool {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut() else { return false };
         pool.spares.retain(SpareConnection::is_open);
@@ -131,7 +131,7 @@ impl RelayAttachment {
     }
 
     /// Accepts a reverse connection from the attached gateway. Returns whether `ticket` was valid.
-    pub(super) fn redeem(&self, ticket: &Label, mut stream: TcpStream, permit: ConnectionPermit) -> bool {
+    pub(super) fn redeem_ticket(&self, ticket: &Label, mut stream: TcpStream, permit: ConnectionPermit) -> bool {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut().filter(|pool| pool.tickets.contains_key(ticket)) else { return false };
         pool.tickets.remove(ticket);
@@ -219,7 +219,7 @@ mod tests {
         async fn new() -> Self {
             let (orders, ordered) = mpsc::channel(TICKETS_MAX);
             let attachment = RelayAttachment::new(7, "shop".parse().expect("valid"), CancellationToken::new(), orders);
-            assert!(attachment.maintain(true));
+            assert!(attachment.maintain_pool(true));
             Self(attachment, ordered, TcpListener::bind("127.0.0.1:0").await.expect("bound"))
         }
 
@@ -233,7 +233,7 @@ mod tests {
             let far = TcpStream::connect(self.2.local_addr().expect("bound")).await.expect("connected");
             let (near, peer) = self.2.accept().await.expect("accepted");
             let permit = ConnectionLimit::new(ListenerLimits::PUBLIC, Default::default()).try_admit(peer.ip());
-            self.0.redeem(ticket, near.into(), permit.expect("admitted")).then_some(far)
+            self.0.redeem_ticket(ticket, near.into(), permit.expect("admitted")).then_some(far)
         }
     }
 
@@ -256,7 +256,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_caller_hedges_unanswered_dial_back_requests() {
         let mut attached = Attached::new().await;
-        assert_eq!((attached.tickets().len(), attached.0.maintain(false)), (SPARE_CONNECTIONS, true));
+        assert_eq!((attached.tickets().len(), attached.0.maintain_pool(false)), (SPARE_CONNECTIONS, true));
         for (waited_ms, ordered) in [(900, 0), (1_100, 1), (4_100, 2)] {
             assert!(timeout(Duration::from_millis(waited_ms), attached.0.take_connection(None)).await.is_err());
             assert_eq!(attached.tickets().len(), ordered, "after {waited_ms} ms");
@@ -271,7 +271,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(50)).await;
             attached.0.close();
         });
-        assert!(taken.iter().all(Result::is_err) && !attached.0.maintain(true));
+        assert!(taken.iter().all(Result::is_err) && !attached.0.maintain_pool(true));
         assert_eq!(attached.tickets().len(), TICKETS_MAX);
     }
 }

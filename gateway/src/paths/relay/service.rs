@@ -38,7 +38,7 @@ impl Relay {
             let mut pause = Duration::ZERO;
             while let Ok(Ok(Some(Heartbeat { quiet_for_ms }))) =
                 timeout(pause + HEARTBEAT_TIMEOUT, heartbeats.message()).await
-                && attachment.maintain(quiet_for_ms == 0)
+                && attachment.maintain_pool(quiet_for_ms == 0)
             {
                 pause = Duration::from_millis(quiet_for_ms.into()).min(QUIET_HEARTBEAT);
             }

@@ -11,7 +11,7 @@ use isthmus_model::registry::token::ClusterRole;
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
-    pub(super) fn survival(&self) -> FaultTolerance<'_> {
+    pub(super) fn fault_tolerance(&self) -> FaultTolerance<'_> {
         let up = self.registry.members().map(|(id, _)| *id).filter(|id| self.reach_of(*id) != Reach::Down);
         FaultTolerance {
             registry: &self.registry,
@@ -22,7 +22,7 @@ impl GatewaySnapshot {
 
     /// Returns the failures of this gateway's disk, of the quorum, and of other gateways. The messages contain no
     /// durations, because a problem's first-seen time is keyed by its message.
-    pub(super) fn outages(&self) -> Vec<Problem> {
+    pub(super) fn outage_problems(&self) -> Vec<Problem> {
         // If this gateway cannot take part in the federation, report only that: all peers then appear down, and the
         // advice for lost peers would do harm.
         if let Some(why) = self.standing.problem(self.now) {
@@ -82,9 +82,11 @@ impl GatewaySnapshot {
 
     fn lost_quorum(&self) -> Option<String> {
         self.status.stale_since?;
-        let survival = self.survival();
+        let survival = self.fault_tolerance();
         let remedy = match survival.takeover_candidates().min_by_key(|taker| **taker != self.config.cluster) {
-            Some(taker) => format!("run in {taker}: {} registry takeover", self.command_in("isthmus", taker.as_str())),
+            Some(taker) => {
+                format!("run in {taker}: {} registry takeover", self.command_prefix("isthmus", taker.as_str()))
+            }
             None => "restore a backup (docs/how-to/restore.md)".to_owned(),
         };
         Some(format!(

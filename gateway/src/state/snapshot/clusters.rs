@@ -18,7 +18,7 @@ impl GatewaySnapshot {
         for (id, node) in self.registry.members() {
             by_cluster.entry(&node.cluster).or_default().push((*id, node));
         }
-        let clusters = by_cluster.into_iter().filter_map(|(name, nodes)| self.cluster(name, &nodes));
+        let clusters = by_cluster.into_iter().filter_map(|(name, nodes)| self.describe_cluster(name, &nodes));
         api::Clusters { clusters: clusters.collect(), departed: self.departed() }
     }
 
@@ -28,10 +28,10 @@ impl GatewaySnapshot {
         gone.map(|(name, departure)| departed(name, departure)).collect()
     }
 
-    fn cluster(&self, name: &ClusterName, nodes: &[(NodeId, &NodeRecord)]) -> Option<api::Cluster> {
+    fn describe_cluster(&self, name: &ClusterName, nodes: &[(NodeId, &NodeRecord)]) -> Option<api::Cluster> {
         let locality = nodes.first()?.1.locality.clone();
         let own = *name == self.config.cluster;
-        let gateways: Vec<api::Gateway> = nodes.iter().map(|(id, node)| self.gateway(*id, node)).collect();
+        let gateways: Vec<api::Gateway> = nodes.iter().map(|(id, node)| self.describe_gateway(*id, node)).collect();
         Some(api::Cluster {
             name: name.clone(),
             proximity: if own { Proximity::SameCluster } else { self.config.locality.proximity(&locality) },
@@ -41,13 +41,13 @@ impl GatewaySnapshot {
             role: Some(self.registry.role_of(name)),
             terms: self.registry.terms_of(name),
             draining_since: self.registry.draining_since(name),
-            evacuated_percent: self.registry.evacuated().get(name).copied().unwrap_or(0),
+            evacuated_percent: self.registry.evacuated_clusters().get(name).copied().unwrap_or(0),
             exports: self.exports_of(name),
             gateways,
         })
     }
 
-    fn gateway(&self, id: NodeId, node: &NodeRecord) -> api::Gateway {
+    fn describe_gateway(&self, id: NodeId, node: &NodeRecord) -> api::Gateway {
         let heard = self.peers.get(&id);
         let heard_at =
             heard.and_then(|heard| heard.heard_through.map_or(Some(heard), |hub| self.peers.get(&hub))?.heard_at);
@@ -59,7 +59,7 @@ impl GatewaySnapshot {
             advertised: Some(node.contact().hosts),
             reach: self.reach_of(id),
             path: self.path_to(id),
-            role: self.role(id),
+            role: self.raft_role(id),
             heard_at,
             heard_ago_ms: self.millis_since(heard_at),
             round_trip_us: round_trip.map(|usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
@@ -71,7 +71,7 @@ impl GatewaySnapshot {
         if id == self.status.node { Reach::Up } else { self.peers.get(&id).map(|peer| peer.reach).unwrap_or_default() }
     }
 
-    fn role(&self, id: NodeId) -> api::RaftRole {
+    fn raft_role(&self, id: NodeId) -> api::RaftRole {
         if self.status.leader == Some(id) {
             api::RaftRole::Leader
         } else if self.status.voters.contains(&id) {

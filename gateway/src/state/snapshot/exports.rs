@@ -76,7 +76,7 @@ impl GatewaySnapshot {
 
     /// Returns a problem for each local export that conflicts with another cluster's. A protocol conflict is a warning;
     /// other conflicts are only notices, because they are common during a rollout.
-    pub(crate) fn conflicts(&self) -> Vec<api::Problem> {
+    pub(crate) fn export_conflicts(&self) -> Vec<api::Problem> {
         let problem = |name: &ServiceName| {
             let offers = self.registry.exports().get(name).filter(|offers| offers.len() > 1)?;
             let (severity, reason) = match describe_protocol_conflict(offers) {

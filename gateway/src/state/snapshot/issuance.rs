@@ -20,7 +20,7 @@ impl GatewaySnapshot {
                 gateway: node.gateway.clone(),
                 since: pending.since,
                 waiting_ms: self.now.0.saturating_sub(pending.since.0),
-                certificates_end: certificates_end(node),
+                certificates_end: certificate_expiry(node),
                 requests: pending.requests.clone(),
             })
         };
@@ -50,13 +50,13 @@ impl GatewaySnapshot {
         Some(Problem::about("clock".to_owned(), severity, &why))
     }
 
-    pub(crate) fn issuance(&self) -> Issuance {
+    pub(crate) fn issuance_status(&self) -> Issuance {
         let waiting = self.pending_ca_requests();
         Issuance {
             offline: self.registry.trust().map(is_offline),
             waiting: waiting.len(),
             longest_wait_ms: waiting.first().map(|request| request.waiting_ms),
-            own_certificates_end: self.registry.nodes().get(&self.status.node).and_then(certificates_end),
+            own_certificates_end: self.registry.nodes().get(&self.status.node).and_then(certificate_expiry),
         }
     }
 }
@@ -65,6 +65,6 @@ pub(crate) fn is_offline(trust: &Trust) -> bool {
     trust.issuer().custody == Custody::Offline
 }
 
-fn certificates_end(node: &NodeRecord) -> Option<UnixMillis> {
+fn certificate_expiry(node: &NodeRecord) -> Option<UnixMillis> {
     node.latest().map(|issued| issued.certificates.not_after)
 }

@@ -75,7 +75,7 @@ impl GatewaySnapshot {
         }
         let hosts = match self.registry.nodes().get(&self.status.node) {
             Some(own) => own.contact().hosts,
-            None => self.config.advertised(self.config.listen.east_west),
+            None => self.config.advertised_hosts(self.config.listen.east_west),
         };
         let own = if hosts.is_empty() {
             "any address".to_owned()

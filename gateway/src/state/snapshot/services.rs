@@ -98,12 +98,12 @@ impl GatewaySnapshot {
 
     fn levels(&self, service: &Service, port: u16) -> Vec<api::Level> {
         let plan = plan(service, port, None, |_| true);
-        let shares = shares(&plan, port);
+        let shares = upstream_shares(&plan, port);
         let local = service.endpoints.iter().filter(|one| !one.secondary && one.ports.contains_key(&port));
-        let local = local.map(|endpoint| (Proximity::SameCluster, self.instance(endpoint, port, &shares)));
+        let local = local.map(|endpoint| (Proximity::SameCluster, self.local_destination(endpoint, port, &shares)));
         let remote = service.remotes.iter().filter(|backend| backend.ports.contains(&port)).flat_map(|backend| {
             let gateways = backend.cluster.gateways.values();
-            gateways.map(|gateway| (backend.cluster.proximity, self.remote(backend, gateway, &shares)))
+            gateways.map(|gateway| (backend.cluster.proximity, self.remote_destination(backend, gateway, &shares)))
         });
         let all: Vec<(Proximity, api::Destination)> = local.chain(remote).collect();
         let level = |proximity: Proximity| {
@@ -119,7 +119,7 @@ impl GatewaySnapshot {
         Proximity::ALL.into_iter().filter_map(level).collect()
     }
 
-    fn instance(&self, endpoint: &Endpoint, port: u16, shares: &UpstreamShares) -> api::Destination {
+    fn local_destination(&self, endpoint: &Endpoint, port: u16, shares: &UpstreamShares) -> api::Destination {
         let key = Upstream::Local(endpoint.clone()).key(port);
         let address = match &key {
             UpstreamKey::Local(address) | UpstreamKey::Remote(_, address, _) => *address,
@@ -140,7 +140,12 @@ impl GatewaySnapshot {
         }
     }
 
-    fn remote(&self, backend: &RemoteBackend, gateway: &GatewayEndpoint, shares: &UpstreamShares) -> api::Destination {
+    fn remote_destination(
+        &self,
+        backend: &RemoteBackend,
+        gateway: &GatewayEndpoint,
+        shares: &UpstreamShares,
+    ) -> api::Destination {
         let cluster = &backend.cluster.name;
         let key = UpstreamKey::Remote(cluster.clone(), gateway.east_west, Selection::ALL);
         let domain = self.snapshot.site.federation.trust_domain(cluster);
@@ -170,7 +175,7 @@ impl GatewaySnapshot {
 type UpstreamShares = BTreeMap<UpstreamKey, u32>;
 
 /// Divides each level's share among its destinations, by weight.
-fn shares(plan: &LocalityPlan, port: u16) -> UpstreamShares {
+fn upstream_shares(plan: &LocalityPlan, port: u16) -> UpstreamShares {
     let mut shares = UpstreamShares::new();
     for level in &plan.levels {
         let weight = |destination: &Upstream| u64::from(destination.weight());
@@ -220,7 +225,7 @@ mod tests {
         };
         let destinations = [1, 2, 3, 4].map(|last| Upstream::Local(endpoint(last))).to_vec();
         let level = Priority { proximity: Proximity::SameCluster, share: 800, able: 1_000, destinations };
-        let shares = shares(&LocalityPlan { levels: vec![level] }, 80);
+        let shares = upstream_shares(&LocalityPlan { levels: vec![level] }, 80);
         assert_eq!(shares.into_values().collect::<Vec<_>>(), [200; 4]);
     }
 }

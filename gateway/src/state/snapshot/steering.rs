@@ -15,7 +15,7 @@ impl GatewaySnapshot {
     /// For each export of `cluster`, compares its ready instances with the instances elsewhere that could take over the
     /// calls. Returns `None` if `cluster` is not a member.
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
-        let evacuated = |cluster: &ClusterName| self.registry.evacuated().get(cluster).copied().unwrap_or(0);
+        let evacuated = |cluster: &ClusterName| self.registry.evacuated_clusters().get(cluster).copied().unwrap_or(0);
         let services = self.export_capacity_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
         let plan = api::EvacuationPlan { cluster: cluster.clone(), evacuated_percent: evacuated(cluster), services };
         self.snapshot.is_member(cluster).then_some(plan)
@@ -50,7 +50,7 @@ impl GatewaySnapshot {
         let service = |name: &ServiceName| {
             let others = self
                 .registry
-                .substitutes(cluster, name, members)
+                .substitute_exporters(cluster, name, members)
                 .into_iter()
                 .filter(|other| *other != cluster && takes_calls(other));
             let ready_elsewhere =
@@ -96,7 +96,7 @@ impl GatewaySnapshot {
         let waiting =
             steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.needs_protocol_5()));
         let reason = "its share, priority or cluster name has no effect until every gateway has reported version 0.3.0";
-        let unsteered = self.registry.evacuated().keys().take(1).flat_map(|cluster| {
+        let unsteered = self.registry.evacuated_clusters().keys().take(1).flat_map(|cluster| {
             let why = format!("its version 0.2.0 ignores the evacuation of {cluster}: restart it with this version");
             self.without_evacuation_support
                 .iter()

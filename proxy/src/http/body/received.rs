@@ -43,14 +43,14 @@ struct Peeked {
 
 impl RequestBody {
     /// An empty body that has ended.
-    pub(crate) fn ended() -> Self {
+    pub(crate) fn empty() -> Self {
         let (peeked, incoming, side, held, byte_counter, interims) = Default::default();
         Self { peeked, incoming, side, held, byte_counter, interims, expects_continue: false }
     }
 
     /// A body that is read as it arrives.
     pub(in crate::http) fn new(incoming: IncomingBody) -> Self {
-        Self { incoming: Some(incoming), ..Self::ended() }
+        Self { incoming: Some(incoming), ..Self::empty() }
     }
 
     /// A body that this proxy derives from a client's.
@@ -60,7 +60,7 @@ impl RequestBody {
 
     /// A derived body that is complete already.
     pub(crate) fn whole(data: &[u8], trailers: Option<HeaderMap>, interims: Option<Interims>) -> Self {
-        Self { peeked: Some(Box::new(Peeked { data: data.into(), trailers })), interims, ..Self::ended() }
+        Self { peeked: Some(Box::new(Peeked { data: data.into(), trailers })), interims, ..Self::empty() }
     }
 
     /// Attaches the queue for interim responses. With `expects_continue`, the client sends the body only after `100
@@ -105,7 +105,7 @@ impl RequestBody {
     }
 
     /// Keeps `held` until the body has ended.
-    pub(crate) fn hold(&mut self, held: impl Send + Sync + 'static) {
+    pub(crate) fn hold_until_end(&mut self, held: impl Send + Sync + 'static) {
         self.held = Some(Box::new(held));
     }
 
@@ -136,7 +136,7 @@ impl RequestBody {
 }
 
 impl Peeked {
-    fn next(&mut self) -> Option<Frame<Bytes>> {
+    fn next_frame(&mut self) -> Option<Frame<Bytes>> {
         if self.data.is_empty() {
             self.trailers.take().map(Frame::trailers)
         } else {
@@ -151,7 +151,7 @@ impl HttpBody for RequestBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Self { peeked, incoming, side, held, byte_counter, interims, expects_continue } = self.get_mut();
-        if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next()) {
+        if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next_frame()) {
             return Poll::Ready(Some(Ok(frame)));
         }
         let Some(arriving) = incoming else { return Poll::Ready(None) };

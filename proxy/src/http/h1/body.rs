@@ -117,12 +117,12 @@ impl Http1BodyWriter {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) if data.is_empty() => {}
                     Ok(data) => {
-                        let end = self.begin(data.len() as u64, channel.output())?;
+                        let end = self.write_data_prefix(data.len() as u64, channel.output())?;
                         channel.put(data, end);
                     }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        self.end(Some(trailers), channel.output())?;
+                        self.write_body_end(Some(trailers), channel.output())?;
                     }
                 },
                 Some(Err(error)) => {
@@ -130,7 +130,7 @@ impl Http1BodyWriter {
                     let _ = channel.poll_flush(cx);
                     return Poll::Ready(Err(Http1SendError::Source(error)));
                 }
-                None => self.end(None, channel.output())?,
+                None => self.write_body_end(None, channel.output())?,
             }
             // The announced length is complete.
             self.is_written |= self.coding == Coding::Length(0);
@@ -139,7 +139,7 @@ impl Http1BodyWriter {
     }
 
     /// Writes the prefix for `length` bytes of data, and returns their suffix.
-    fn begin(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], Http1SendError> {
+    fn write_data_prefix(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], Http1SendError> {
         match &mut self.coding {
             Coding::Length(left) => {
                 *left = left.checked_sub(length).ok_or_else(|| Http1SendError::TooLong(length - *left))?
@@ -154,7 +154,7 @@ impl Http1BodyWriter {
         Ok(b"")
     }
 
-    fn end(&mut self, trailers: Option<HeaderMap>, out: &mut BytesMut) -> Result<(), Http1SendError> {
+    fn write_body_end(&mut self, trailers: Option<HeaderMap>, out: &mut BytesMut) -> Result<(), Http1SendError> {
         self.is_written = true;
         match self.coding {
             Coding::Length(left @ 1..) => Err(Http1SendError::TooShort(left)),

@@ -294,7 +294,7 @@ impl Channel {
     }
 
     /// Takes the stream for an upgraded protocol, with the bytes already read put back.
-    pub(super) fn take(&mut self) -> Option<BoxedStream> {
+    pub(super) fn take_stream(&mut self) -> Option<BoxedStream> {
         let io = self.io.take()?;
         Some(Box::new(Prefixed::new(self.input.split().freeze(), io)))
     }

@@ -122,12 +122,12 @@ impl Http1ClientConnection {
         }
         if parts.status == StatusCode::SWITCHING_PROTOCOLS && asks_to_switch {
             self.is_reusable = false;
-            if let Some(stream) = self.channel.lock().take() {
+            if let Some(stream) = self.channel.lock().take_stream() {
                 UpgradeSender::new(&mut parts.extensions).complete(stream);
             }
         }
         let body = Body::streamed(IncomingBody::Http1(self.channel.read_body(framing)));
-        let body = if let Some(answering) = answering { body.holding(answering) } else { body };
+        let body = if let Some(answering) = answering { body.hold_until_end(answering) } else { body };
         Ok(Response::from_parts(parts, body))
     }
 

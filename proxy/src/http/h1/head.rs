@@ -135,7 +135,7 @@ impl HeadReader {
             match request.parse_with_uninit_headers(buffer, &mut fields)? {
                 Status::Partial => None,
                 Status::Complete(length) => {
-                    locate(buffer, request.headers, &mut places);
+                    record_offsets(buffer, request.headers, &mut places);
                     let method = Method::from_bytes(request.method.unwrap_or_default().as_bytes());
                     let method = method.map_err(|_| HeadError::Malformed(httparse::Error::Token))?;
                     let target = place_of(buffer, request.path.unwrap_or_default().as_bytes());
@@ -156,8 +156,8 @@ impl HeadReader {
         *request.uri_mut() = target(head.slice(from as usize..to as usize))?;
         *request.method_mut() = method;
         *request.version_mut() = if version == 0 { Version::HTTP_10 } else { Version::HTTP_11 };
-        *request.headers_mut() = headers(&head, &places)?;
-        HeaderCase::note(names(&head, &places), request.extensions_mut());
+        *request.headers_mut() = build_header_map(&head, &places)?;
+        HeaderCase::note(field_names(&head, &places), request.extensions_mut());
         let headers = request.headers();
         let framing = framing(headers, request.version(), Lists::Refused)?.unwrap_or(Framing::NONE);
         let persists = persists(headers, request.version());
@@ -187,7 +187,7 @@ impl HeadReader {
             )? {
                 Status::Partial => None,
                 Status::Complete(length) => {
-                    locate(buffer, response.headers, &mut places);
+                    record_offsets(buffer, response.headers, &mut places);
                     let status = StatusCode::from_u16(response.code.unwrap_or_default());
                     let status = status.map_err(|_| HeadError::Malformed(httparse::Error::Status))?;
                     let reason = response.reason.filter(|reason| status.canonical_reason() != Some(reason));
@@ -206,8 +206,8 @@ impl HeadReader {
         *response.status_mut() = status;
         reason.map(|reason| response.extensions_mut().insert(reason));
         *response.version_mut() = if version == 0 { Version::HTTP_10 } else { Version::HTTP_11 };
-        *response.headers_mut() = headers(&head, &places)?;
-        HeaderCase::note(names(&head, &places), response.extensions_mut());
+        *response.headers_mut() = build_header_map(&head, &places)?;
+        HeaderCase::note(field_names(&head, &places), response.extensions_mut());
         let is_bodiless = *method == Method::HEAD
             || status.is_informational()
             || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -234,21 +234,21 @@ fn place_of(buffer: &[u8], part: &[u8]) -> [u32; 2] {
 }
 
 /// Records the fields' offsets: the fields borrow the buffer, from which the head is about to be split.
-fn locate(buffer: &[u8], fields: &[Header<'_>], places: &mut HeadOffsets) {
-    places.extend(fields.iter().map(|field| {
+fn record_offsets(buffer: &[u8], fields: &[Header<'_>], offsets: &mut HeadOffsets) {
+    offsets.extend(fields.iter().map(|field| {
         let ([a, b], [c, d]) = (place_of(buffer, field.name.as_bytes()), place_of(buffer, field.value));
         [a, b, c, d]
     }));
 }
 
-fn names<'a>(head: &'a [u8], places: &'a [FieldOffsets]) -> impl Iterator<Item = &'a [u8]> {
-    places.iter().map(|[from, to, ..]| &head[*from as usize..*to as usize])
+fn field_names<'a>(head: &'a [u8], offsets: &'a [FieldOffsets]) -> impl Iterator<Item = &'a [u8]> {
+    offsets.iter().map(|[from, to, ..]| &head[*from as usize..*to as usize])
 }
 
-fn headers(head: &Bytes, places: &[FieldOffsets]) -> Result<HeaderMap, HeadError> {
+fn build_header_map(head: &Bytes, offsets: &[FieldOffsets]) -> Result<HeaderMap, HeadError> {
     // Leaves room for the fields that the proxy adds.
-    let mut headers = HeaderMap::with_capacity(places.len() + 3);
-    for [from, to, value_from, value_to] in places.iter().map(|place| place.map(|at| at as usize)) {
+    let mut headers = HeaderMap::with_capacity(offsets.len() + 3);
+    for [from, to, value_from, value_to] in offsets.iter().map(|place| place.map(|at| at as usize)) {
         let name = HeaderName::from_bytes(&head[from..to]);
         let value = HeaderValue::from_maybe_shared(head.slice(value_from..value_to));
         let name = name.map_err(|_| HeadError::Malformed(httparse::Error::HeaderName))?;
@@ -337,7 +337,7 @@ pub(super) fn parse_trailers(buffer: &mut BytesMut) -> Result<Option<HeaderMap>,
         match httparse::parse_headers(buffer, &mut fields)? {
             Status::Partial => None,
             Status::Complete((length, fields)) => {
-                locate(buffer, fields, &mut places);
+                record_offsets(buffer, fields, &mut places);
                 Some(length)
             }
         }
@@ -349,7 +349,7 @@ pub(super) fn parse_trailers(buffer: &mut BytesMut) -> Result<Option<HeaderMap>,
         // Other parsers do not end a line at a bare LF.
         Some(length) if has_bare_line_feed(&buffer[..length]) => Err(HeadError::Malformed(httparse::Error::NewLine)),
         Some(length) => {
-            let read = headers(&Bytes::copy_from_slice(&buffer[..length]), &places);
+            let read = build_header_map(&Bytes::copy_from_slice(&buffer[..length]), &places);
             buffer.advance(length);
             read.map(Some)
         }

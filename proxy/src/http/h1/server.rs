@@ -128,7 +128,7 @@ async fn refuse(channel: &SharedChannel, error: HeadError) {
     if let Ok(Ok(())) = timeout(CLOSE_WITHIN, poll_fn(|cx| sending.poll(cx, channel))).await {
         drop(channel.read_body(Framing::UntilClose));
         shut_down(channel).await;
-        discard(channel).await;
+        discard_request_body(channel).await;
     }
 }
 
@@ -143,7 +143,7 @@ async fn answer(
     let (version, is_connect, is_head) = (parts.version, parts.method == Method::CONNECT, parts.method == Method::HEAD);
     let switch = (is_connect || parts.headers.contains_key(UPGRADE)).then(|| UpgradeSender::new(&mut parts.extensions));
     let body = if framing == Framing::NONE {
-        RequestBody::ended()
+        RequestBody::empty()
     } else {
         RequestBody::new(IncomingBody::Http1(channel.read_body(framing)))
     };
@@ -192,12 +192,12 @@ async fn answer(
         parts.headers.insert(CONNECTION, KEEP_ALIVE);
     }
     write_head(channel, parts);
-    if let Err(error) = send(channel, body, coding).await {
+    if let Err(error) = send_body(channel, body, coding).await {
         tracing::debug!(%error, "a response was not sent whole");
         return false;
     }
     if switches {
-        if let Some((switch, stream)) = switch.zip(channel.lock().take()) {
+        if let Some((switch, stream)) = switch.zip(channel.lock().take_stream()) {
             switch.complete(stream);
         }
         return false;
@@ -206,7 +206,7 @@ async fn answer(
         shut_down(channel).await;
     }
     let has_read_body = channel.lock().has_read_body();
-    (has_read_body || discard(channel).await) && persists
+    (has_read_body || discard_request_body(channel).await) && persists
 }
 
 /// Shuts down the write direction, which sends `close_notify` in TLS.
@@ -223,7 +223,7 @@ fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
 
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
-async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), Http1SendError> {
+async fn send_body(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), Http1SendError> {
     // Without framing, only a TCP reset shows the client that the body is incomplete.
     let is_unframed = coding == Coding::UntilClose;
     if is_unframed {
@@ -257,7 +257,7 @@ async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(),
 
 /// Discards the rest of a request body: unread bytes would turn the close into a reset, and the client would lose the
 /// response. Returns whether the body ended before the timeout.
-async fn discard(channel: &SharedChannel) -> bool {
+async fn discard_request_body(channel: &SharedChannel) -> bool {
     // Another task may still be forwarding the body.
     poll_fn(|cx| channel.lock().poll_unread(cx)).await;
     let mut is_body = true;

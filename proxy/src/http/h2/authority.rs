@@ -37,7 +37,7 @@ impl FrameFilter for AuthorityRepair {
         kind == HEADERS && len <= FRAME_MAX as usize && self.is_needed != Some(false)
     }
 
-    fn replace(&mut self, frame: Frame) -> Frame {
+    fn rewrite_frame(&mut self, frame: Frame) -> Frame {
         let repaired = without_scheme(&frame.payload).filter(|_| frame.flags & PADDED_OR_PRIORITY == 0);
         self.is_needed.get_or_insert(repaired.is_some());
         Frame { payload: repaired.unwrap_or(frame.payload), ..frame }

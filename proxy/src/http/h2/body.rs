@@ -131,7 +131,7 @@ impl Http2BodyWriter {
             match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
-                        self.meter.iter_mut().for_each(|meter| meter.count(data.len()));
+                        self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
                         let is_last = self.supply.is_end_stream();
                         if data.is_empty() || (is_last && data.len() <= SMALL_MAX) {
                             self.stream.send_data(data, is_last)?;

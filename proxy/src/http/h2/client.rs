@@ -66,14 +66,14 @@ pub(crate) struct Http2ClientConnection {
 
 impl Http2ClientConnection {
     /// Takes the connection's ping handle. The flow-control windows grow only while it sends pings.
-    pub(crate) fn pinger(&mut self) -> Pinger {
+    pub(crate) fn take_pinger(&mut self) -> Pinger {
         Pinger::new(self.connection.ping_pong(), self.liveness.clone(), self.flow.take(), &mut self.window)
     }
 
     /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
         let Self { mut connection, window, .. } = self;
-        let mut resizing = OnWake::new(window.next(true));
+        let mut resizing = OnWake::new(window.next_window(true));
         loop {
             let window = tokio::select! {
                 biased;
@@ -81,7 +81,7 @@ impl Http2ClientConnection {
                 window = &mut resizing => window,
             };
             let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
-            resizing = OnWake::new(window.next(is_set));
+            resizing = OnWake::new(window.next_window(is_set));
         }
     }
 }
@@ -222,7 +222,7 @@ impl Future for ClientExchange {
             PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Nothing => None,
         };
         let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow.as_ref())));
-        let body = if let Some(answering) = answering { body.holding(answering) } else { body };
+        let body = if let Some(answering) = answering { body.hold_until_end(answering) } else { body };
         Poll::Ready(Ok(Response::from_parts(parts, body)))
     }
 }

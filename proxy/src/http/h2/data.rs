@@ -98,7 +98,7 @@ impl DataReader {
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let data = ready!(self.stream.poll_data(cx));
         if let Some(Ok(data)) = &data {
-            self.meter.iter_mut().for_each(|meter| meter.count(data.len()));
+            self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
             self.has_messages |= data.len() <= MESSAGE_MAX;
         }
         Poll::Ready(data)
@@ -132,7 +132,7 @@ impl DataReader {
 impl Drop for DataReader {
     fn drop(&mut self) {
         if let Some(meter) = self.meter.as_ref().filter(|_| self.end.is_none() && !self.stream.is_end_stream()) {
-            meter.abandon();
+            meter.mark_abandoned();
         }
     }
 }

@@ -82,7 +82,7 @@ impl StreamMeter {
     pub(super) fn new(flow: &Arc<SessionFlow>, length: Option<u64>) -> Self {
         let mut meter = Self { flow: flow.clone(), bytes: 0, is_long: false, may_have_unread: false };
         if length >= Some(LONG_STREAM_BYTES) {
-            meter.report_long();
+            meter.record_long_stream();
         }
         meter
     }
@@ -92,16 +92,16 @@ impl StreamMeter {
     }
 
     /// Counts a chunk of `len` bytes that was sent or received.
-    pub(super) fn count(&mut self, len: usize) {
+    pub(super) fn count_chunk(&mut self, len: usize) {
         if len >= COUNTED_CHUNK_MIN {
             self.bytes += len as u64;
             if self.bytes >= LONG_STREAM_BYTES {
-                self.report_long();
+                self.record_long_stream();
             }
         }
     }
 
-    fn report_long(&mut self) {
+    fn record_long_stream(&mut self) {
         self.bytes = 0;
         *self.flow.service.0.lock() = Some(Instant::now());
         if !std::mem::replace(&mut self.is_long, true) {
@@ -121,7 +121,7 @@ impl StreamMeter {
     }
 
     /// Records that the reader dropped the stream before its end.
-    pub(super) fn abandon(&self) {
+    pub(super) fn mark_abandoned(&self) {
         if self.is_long {
             self.flow.is_abandoned.store(true, Ordering::Relaxed);
         }
@@ -146,15 +146,15 @@ mod tests {
         let service = Arc::<LastLongStream>::default();
         let flow = Arc::new(SessionFlow::reporting_to(service.clone()));
         let mut meter = StreamMeter::new(&flow, None);
-        (0..10_000).for_each(|_| meter.count(1_000));
+        (0..10_000).for_each(|_| meter.count_chunk(1_000));
         assert!(!flow.has_long_stream() && !service.is_recent());
-        (0..16).for_each(|_| meter.count(16 << 10));
+        (0..16).for_each(|_| meter.count_chunk(16 << 10));
         assert!(flow.has_long_stream() && service.is_recent());
         drop(meter);
         assert!(!flow.has_long_stream() && service.is_recent() && !flow.take_abandoned());
         tokio::time::sleep(RECENT_LONG_STREAM_TTL).await;
         assert!(!service.is_recent());
-        StreamMeter::new(&flow, Some(1 << 20)).abandon();
+        StreamMeter::new(&flow, Some(1 << 20)).mark_abandoned();
         assert!(service.is_recent() && flow.take_abandoned() && !flow.take_abandoned());
     }
 }

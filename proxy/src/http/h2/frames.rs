@@ -37,11 +37,11 @@ impl Frame {
 
 /// Rewrites a connection's incoming frames, and inserts outgoing frames.
 pub(super) trait FrameFilter: Send + Unpin {
-    /// Whether a frame of this type and payload length is buffered and passed to [`replace`](Self::replace).
+    /// Whether a frame of this type and payload length is buffered and passed to [`rewrite_frame`](Self::rewrite_frame).
     fn intercepts(&self, kind: u8, len: usize) -> bool;
 
     /// Returns the frame that `h2` reads instead.
-    fn replace(&mut self, frame: Frame) -> Frame;
+    fn rewrite_frame(&mut self, frame: Frame) -> Frame;
 
     /// Returns a frame to send, or has the task woken when there is one.
     fn next_to_send(&mut self, _: &mut Context<'_>) -> Option<Frame> {
@@ -75,7 +75,7 @@ impl<F: FrameFilter> FilteredStream<F> {
     }
 
     /// Returns how many leading bytes of `read` can be passed through unchanged.
-    fn scan(&mut self, read: &[u8]) -> usize {
+    fn scan_passthrough(&mut self, read: &[u8]) -> usize {
         while self.passthrough_len < read.len()
             && let Some((len, false)) = self.peek_frame(&read[self.passthrough_len..])
         {
@@ -95,7 +95,7 @@ impl<F: FrameFilter> FilteredStream<F> {
                     let mut whole = self.read_buffer.split_to(len).freeze();
                     whole.advance(3);
                     let (kind, flags, stream) = (whole.get_u8(), whole.get_u8(), whole.get_u32().to_be_bytes());
-                    let replaced = self.filter.replace(Frame { kind, flags, stream, payload: whole }).encode();
+                    let replaced = self.filter.rewrite_frame(Frame { kind, flags, stream, payload: whole }).encode();
                     self.passthrough_len = replaced.len();
                     self.read_buffer = BytesMut::from(&[&replaced, &self.read_buffer[..]].concat()[..]);
                 }
@@ -128,7 +128,7 @@ impl<F: FrameFilter> AsyncRead for FilteredStream<F> {
         let (this, before) = (self.get_mut(), buf.filled().len());
         if this.read_buffer.is_empty() {
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-            let passed = before + this.scan(&buf.filled()[before..]);
+            let passed = before + this.scan_passthrough(&buf.filled()[before..]);
             this.read_buffer.extend_from_slice(&buf.filled()[passed..]);
             buf.set_filled(passed);
             if passed > before || this.read_buffer.is_empty() {
@@ -193,7 +193,7 @@ mod tests {
             kind == 1
         }
 
-        fn replace(&mut self, frame: Frame) -> Frame {
+        fn rewrite_frame(&mut self, frame: Frame) -> Frame {
             Frame { payload: frame.payload.repeat(2).into(), ..frame }
         }
     }
@@ -206,7 +206,7 @@ mod tests {
         ) {
             let frame = |(kind, payload): (u8, Vec<u8>)| Frame { kind, flags: 4, stream: [0, 0, 0, 1], payload: payload.into() };
             let frames: Vec<Frame> = frames.into_iter().map(frame).collect();
-            let changed = frames.iter().cloned().map(|frame| if frame.kind == 1 { Doubling.replace(frame) } else { frame });
+            let changed = frames.iter().cloned().map(|frame| if frame.kind == 1 { Doubling.rewrite_frame(frame) } else { frame });
             let bytes = |frames: Vec<Frame>| [1; PREFACE_LEN].into_iter().chain(frames.iter().flat_map(Frame::encode)).collect();
             let (expected, sent): (Vec<u8>, Vec<u8>) = (bytes(changed.collect()), bytes(frames));
             let ((near, mut far), mut heard, mut piece) = (duplex(1 << 16), Vec::new(), vec![0; read]);

@@ -95,7 +95,7 @@ impl Pinger {
         }
         let round_trip = sent.elapsed();
         if let Some(tuning) = &mut self.tuning {
-            tuning.sample(round_trip);
+            tuning.record_sample(round_trip);
         }
         Some(round_trip)
     }
@@ -103,7 +103,7 @@ impl Pinger {
     /// Returns a closure that reads the connection's write count and its peer activity count.
     pub(crate) fn activity_counters(&self) -> impl Fn() -> (u64, u64) + use<> {
         let signs = self.liveness.clone();
-        move || (signs.writes(), signs.activity_count())
+        move || (signs.write_count(), signs.activity_count())
     }
 
     /// Waits until `usual` completes, or less if window tuning needs the next sample sooner.
@@ -115,7 +115,7 @@ impl Pinger {
         tokio::select! {
             () = usual => {}
             () = sleep(GROWN_PING_INTERVAL_MAX), if tuning.growth.is_active() || tuning.settling_pings_left > 0 => {}
-            () = tuning.flow.long_stream_detected.notified() => tuning.last_sample = tuning.now(),
+            () = tuning.flow.long_stream_detected.notified() => tuning.last_sample = tuning.current_sample(),
         }
     }
 
@@ -135,12 +135,12 @@ impl Pinger {
 }
 
 impl WindowTuning {
-    fn now(&self) -> (Instant, u64) {
+    fn current_sample(&self) -> (Instant, u64) {
         (Instant::now(), self.flow.consumed.load(Ordering::Relaxed))
     }
 
-    fn sample(&mut self, round_trip: Duration) {
-        let (now, consumed) = self.now();
+    fn record_sample(&mut self, round_trip: Duration) {
+        let (now, consumed) = self.current_sample();
         let (before, consumed_before) = std::mem::replace(&mut self.last_sample, (now, consumed));
         let buffering_streams = self.flow.streams_with_unread.load(Ordering::Relaxed);
         let sample =

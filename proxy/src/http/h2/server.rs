@@ -119,7 +119,7 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
     let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
     let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
-    let mut resizing = OnWake::new(window.next(true));
+    let mut resizing = OnWake::new(window.next_window(true));
     loop {
         let accepted = tokio::select! {
             biased;
@@ -144,7 +144,7 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
             () = &mut silent => return tracing::debug!("an HTTP/2 client answers no pings"),
             window = &mut resizing => {
                 let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
-                resizing = OnWake::new(window.next(is_set));
+                resizing = OnWake::new(window.next_window(is_set));
                 continue;
             }
         };
@@ -152,7 +152,7 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
             Some(Ok((request, respond))) => {
                 let (request, exchange) = ServerExchange::new(request, respond, streams.flow.as_ref());
                 let answering = handle(request);
-                let answered = exchange.answer(answering, streams.add_stream());
+                let answered = exchange.respond_when_ready(answering, streams.add_stream());
                 match carries {
                     PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
                     PeerKind::SingleClient | PeerKind::SameCluster | PeerKind::OtherCluster => {
@@ -184,9 +184,9 @@ impl ServerExchange {
         let (mut parts, incoming) = request.into_parts();
         let (is_head, expects, interims) = (parts.method == Method::HEAD, expects(&parts.headers), Interims::default());
         let (body, tunnel) = if parts.method == Method::CONNECT {
-            (RequestBody::ended(), Some((UpgradeSender::new(&mut parts.extensions), incoming)))
+            (RequestBody::empty(), Some((UpgradeSender::new(&mut parts.extensions), incoming)))
         } else if incoming.is_end_stream() {
-            (RequestBody::ended(), None)
+            (RequestBody::empty(), None)
         } else {
             (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow))), None)
         };
@@ -195,7 +195,7 @@ impl ServerExchange {
     }
 
     /// Sends the response when it is ready, unless the client resets the stream.
-    async fn answer(mut self, mut answering: Answering, open: OpenStreamGuard) {
+    async fn respond_when_ready(mut self, mut answering: Answering, open: OpenStreamGuard) {
         let answered = poll_fn(|cx| {
             // Check for a reset before handling the request: a delayed request may arrive together with its RST_STREAM,
             // after its client has already seen it fail.

@@ -78,7 +78,7 @@ impl Signals {
     }
 
     /// Waits for the peer's next session migration signal. Stays pending forever once the connection has ended.
-    pub(crate) async fn next(&mut self) -> MoveSignal {
+    pub(crate) async fn next_signal(&mut self) -> MoveSignal {
         while let Some(payload) = self.incoming.recv().await {
             match payload.split_first_chunk().and_then(|(secret, id)| Some((*secret, *id.first_chunk()?))) {
                 Some((secret, id)) => {
@@ -102,7 +102,7 @@ impl FrameFilter for SignalFrames {
         kind == SIGNAL_FRAME_TYPE && len <= PAYLOAD_MAX
     }
 
-    fn replace(&mut self, frame: Frame) -> Frame {
+    fn rewrite_frame(&mut self, frame: Frame) -> Frame {
         let _ = self.0.outgoing.try_send(frame.payload.clone());
         frame
     }

@@ -36,12 +36,12 @@ impl PeerLiveness {
     }
 
     /// The number of writes so far.
-    pub(super) fn writes(&self) -> u64 {
+    pub(super) fn write_count(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }
 
     fn record_write(&self) {
-        self.writes.store(self.writes().wrapping_add(1), Ordering::Relaxed);
+        self.writes.store(self.write_count().wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Makes the next blocked read or write fail with `TimedOut`, so that all requests on the connection get that

@@ -135,7 +135,7 @@ impl AsyncWrite for Http2Tunnel {
             }
         }
         let count = self.outgoing.capacity().min(bytes.len());
-        self.send_meter.iter_mut().for_each(|meter| meter.count(count));
+        self.send_meter.iter_mut().for_each(|meter| meter.count_chunk(count));
         match self.outgoing.send_data(Bytes::copy_from_slice(&bytes[..count]), false) {
             Ok(()) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),

@@ -6,7 +6,7 @@ const ROUTED: &str = "[2001:db8::1]:0";
 #[tokio::test]
 async fn an_ipv6_address_of_a_routed_range_can_be_bound() {
     let address: SocketAddr = ROUTED.parse().expect("valid");
-    match LimitedListener::bind_owned(address, AddressKind::RoutedRange, Direction::Outbound) {
+    match LimitedListener::bind_with_kind(address, AddressKind::RoutedRange, Direction::Outbound) {
         Ok(listener) => assert_eq!(listener.local_addr().ip(), address.ip()),
         // A machine without IPv6 at all.
         Err(error) => assert_eq!(error.source.raw_os_error(), Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())),

@@ -46,20 +46,20 @@ fn hello(name: &[u8]) -> Vec<u8> {
 fn one_name_is_read_in_any_case_and_any_framing() {
     let name = b"Reviews.Shop.svc.us-west.acme.mesh";
     let expected = Ok(ClientHelloProgress::Sni("reviews.shop.svc.us-west.acme.mesh".to_owned()));
-    assert_eq!(sni(&hello(name)), expected);
+    assert_eq!(parse_sni(&hello(name)), expected);
     let message = message(&[server_names(&[name_entry(0, name)])]);
     for size in [1, 2, 3, 5, 50, 1000] {
-        assert_eq!(sni(&records(&message, size)), expected, "records of {size}");
+        assert_eq!(parse_sni(&records(&message, size)), expected, "records of {size}");
     }
     let followed = [hello(name), vec![20, 3, 3, 0, 1, 1]].concat();
-    assert_eq!(sni(&followed), expected, "what follows is not looked at");
+    assert_eq!(parse_sni(&followed), expected, "what follows is not looked at");
 }
 
 #[test]
 fn every_prefix_asks_for_more_but_never_for_too_much() {
     for whole in [hello(b"a.b"), records(&message(&[server_names(&[name_entry(0, b"a.b")])]), 3)] {
         for end in 0..whole.len() {
-            match sni(&whole[..end]) {
+            match parse_sni(&whole[..end]) {
                 Ok(ClientHelloProgress::NeedMore(total)) => {
                     assert!(total > end && total <= whole.len(), "{end}: {total}")
                 }
@@ -71,7 +71,7 @@ fn every_prefix_asks_for_more_but_never_for_too_much() {
 
 #[test]
 fn a_missing_name_is_distinguished_from_invalid_names() {
-    assert_eq!(sni(&records(&message(&[extension(43, &[2, 3, 4])]), 1000)), Ok(ClientHelloProgress::NoSni));
+    assert_eq!(parse_sni(&records(&message(&[extension(43, &[2, 3, 4])]), 1000)), Ok(ClientHelloProgress::NoSni));
     for name in [
         &b""[..],
         b"10.0.0.1",
@@ -88,27 +88,27 @@ fn a_missing_name_is_distinguished_from_invalid_names() {
         &[b'a'; 64],
         &[b"a.".repeat(127), b"b".to_vec()].concat(),
     ] {
-        assert_eq!(sni(&hello(name)), Err(ClientHelloError::NotAHostName), "{name:?}");
+        assert_eq!(parse_sni(&hello(name)), Err(ClientHelloError::NotAHostName), "{name:?}");
     }
     let one = || name_entry(0, b"a.b");
     for names in [vec![], vec![one(), one()], vec![one(), name_entry(1, b"x")], vec![name_entry(1, b"x")]] {
         let bytes = records(&message(&[server_names(&names)]), 1000);
-        assert_eq!(sni(&bytes), Err(ClientHelloError::NotOneName), "{names:?}");
+        assert_eq!(parse_sni(&bytes), Err(ClientHelloError::NotOneName), "{names:?}");
     }
     let twice = message(&[server_names(&[one()]), server_names(&[one()])]);
-    assert_eq!(sni(&records(&twice, 1000)), Err(ClientHelloError::NotOneName));
+    assert_eq!(parse_sni(&records(&twice, 1000)), Err(ClientHelloError::NotOneName));
 }
 
 #[test]
 fn other_data_than_a_client_hello_is_refused_at_once() {
-    assert_eq!(sni(b"G"), Err(ClientHelloError::NotTls));
-    assert_eq!(sni(b"GET / HTTP/1.1\r\n"), Err(ClientHelloError::NotTls));
-    assert_eq!(sni(&[0; 16]), Err(ClientHelloError::NotTls));
-    assert_eq!(sni(&[22, 2]), Err(ClientHelloError::NotTls), "SSL 2");
-    assert_eq!(sni(&[22, 3, 1, 0, 4, 2]), Err(ClientHelloError::NotTls), "a ServerHello");
-    assert_eq!(sni(&[22, 3, 1, 0, 0]), Err(ClientHelloError::Length), "an empty record");
-    assert_eq!(sni(&[22, 3, 1, 0, 4, 1, 0, 64, 0]), Err(ClientHelloError::TooLong));
-    assert_eq!(sni(&[22, 3, 1, 0, 4, 1, 255, 255, 255]), Err(ClientHelloError::TooLong));
+    assert_eq!(parse_sni(b"G"), Err(ClientHelloError::NotTls));
+    assert_eq!(parse_sni(b"GET / HTTP/1.1\r\n"), Err(ClientHelloError::NotTls));
+    assert_eq!(parse_sni(&[0; 16]), Err(ClientHelloError::NotTls));
+    assert_eq!(parse_sni(&[22, 2]), Err(ClientHelloError::NotTls), "SSL 2");
+    assert_eq!(parse_sni(&[22, 3, 1, 0, 4, 2]), Err(ClientHelloError::NotTls), "a ServerHello");
+    assert_eq!(parse_sni(&[22, 3, 1, 0, 0]), Err(ClientHelloError::Length), "an empty record");
+    assert_eq!(parse_sni(&[22, 3, 1, 0, 4, 1, 0, 64, 0]), Err(ClientHelloError::TooLong));
+    assert_eq!(parse_sni(&[22, 3, 1, 0, 4, 1, 255, 255, 255]), Err(ClientHelloError::TooLong));
 }
 
 #[test]
@@ -118,11 +118,11 @@ fn lengths_that_lie_are_refused_and_nothing_panics() {
         for value in [0, 1, 127, 128, 255] {
             let mut bent = whole.clone();
             bent[index] = value;
-            let _ = sni(&bent);
+            let _ = parse_sni(&bent);
         }
     }
     let mut trailing = message(&[server_names(&[name_entry(0, b"a.b")])]);
     trailing.push(0);
     trailing[3] += 1;
-    assert_eq!(sni(&records(&trailing, 1000)), Err(ClientHelloError::Length));
+    assert_eq!(parse_sni(&records(&trailing, 1000)), Err(ClientHelloError::Length));
 }

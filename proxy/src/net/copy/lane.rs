@@ -107,7 +107,7 @@ impl<'a> CopyDirection<'a> {
     }
 
     /// Checks with an empty write whether the sink has failed, and records the error.
-    pub(super) fn probe(&mut self, cx: &mut Context<'_>, to: Pin<&mut dyn AsyncWrite>) {
+    pub(super) fn probe_sink(&mut self, cx: &mut Context<'_>, to: Pin<&mut dyn AsyncWrite>) {
         if self.stage == LaneState::Open
             && let Poll::Ready(Err(error)) = to.poll_write(cx, &[])
         {
@@ -133,7 +133,7 @@ impl<'a> CopyDirection<'a> {
         is_source_reset: bool,
     ) -> io::Result<()> {
         loop {
-            let waits = self.fill(cx, from.as_mut());
+            let waits = self.fill_buffer(cx, from.as_mut());
             let passed_on = self.poll_forward(cx, to.as_mut(), is_source_reset);
             self.buffer_while_stalled(cx, from.as_mut(), passed_on.is_pending());
             match passed_on {
@@ -146,7 +146,7 @@ impl<'a> CopyDirection<'a> {
                 LaneState::Ended | LaneState::Reset => return Ok(()),
                 LaneState::Ending => {}
                 LaneState::Discarding => {
-                    if self.discard(cx, from.as_mut()).is_ready() {
+                    if self.discard_until_eof(cx, from.as_mut()).is_ready() {
                         self.stage = LaneState::Ended;
                     }
                     return Ok(());
@@ -192,7 +192,7 @@ impl<'a> CopyDirection<'a> {
         is_source_reset: bool,
     ) -> Poll<io::Result<bool>> {
         if self.written < self.buffer.len() {
-            ready!(self.drain(cx, to.as_mut()))?;
+            ready!(self.drain_buffer(cx, to.as_mut()))?;
             return Poll::Ready(Ok(true));
         }
         match self.stage {
@@ -211,7 +211,7 @@ impl<'a> CopyDirection<'a> {
     }
 
     /// Reads until the source would block or the buffer is full. Returns whether it would block.
-    fn fill(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> bool {
+    fn fill_buffer(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> bool {
         while self.stage == LaneState::Open
             && self.read_error.is_none()
             && self.written == 0
@@ -236,7 +236,7 @@ impl<'a> CopyDirection<'a> {
     }
 
     /// Writes the whole buffer.
-    fn drain(&mut self, cx: &mut Context<'_>, mut to: Pin<&mut dyn AsyncWrite>) -> Poll<io::Result<()>> {
+    fn drain_buffer(&mut self, cx: &mut Context<'_>, mut to: Pin<&mut dyn AsyncWrite>) -> Poll<io::Result<()>> {
         while self.written < self.buffer.len() {
             match ready!(to.as_mut().poll_write(cx, &self.buffer[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -254,7 +254,7 @@ impl<'a> CopyDirection<'a> {
     }
 
     /// Discards data until the source ends: a peer may read only after it has sent everything.
-    fn discard(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> Poll<()> {
+    fn discard_until_eof(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> Poll<()> {
         let (mut space, before) = ([0; 4 * 1024], self.discarded);
         while self.discarded - before < DISCARDED_PER_POLL_MAX {
             let mut buffer = ReadBuf::new(&mut space);

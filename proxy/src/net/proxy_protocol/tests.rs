@@ -66,11 +66,11 @@ fn good() -> Vec<(Vec<u8>, Option<&'static str>)> {
 #[test]
 fn valid_headers_are_parsed() {
     for (bytes, source) in good() {
-        assert_eq!(header(&bytes), whole(source, &bytes), "{}", bytes.escape_ascii());
+        assert_eq!(parse_header(&bytes), whole(source, &bytes), "{}", bytes.escape_ascii());
         for followed in [&b"\x16\x03\x01\x02\x00"[..], b"\r\n", b"PROXY UNKNOWN\r\n", SIGNATURE] {
             let followed = [&bytes[..], followed].concat();
             assert_eq!(
-                header(&followed),
+                parse_header(&followed),
                 whole(source, &bytes),
                 "{}: what follows is not looked at",
                 bytes.escape_ascii()
@@ -83,7 +83,7 @@ fn valid_headers_are_parsed() {
 fn every_prefix_asks_for_more_but_never_for_too_much() {
     for (bytes, _) in good() {
         for end in 0..bytes.len() {
-            let progress = header(&bytes[..end]);
+            let progress = parse_header(&bytes[..end]);
             let Ok(ProxyHeaderProgress::NeedMore(least)) = progress else { panic_at(&bytes[..end], progress) };
             assert!(least > end && least <= bytes.len(), "{}: {least}", bytes[..end].escape_ascii());
         }
@@ -100,7 +100,7 @@ fn other_data_is_refused_at_its_first_wrong_byte() {
     for bytes in
         [&b"\x16\x03\x01"[..], b"GET / HTTP/1.1\r\n\r\n", b"P ", b"PROXY\t", b"proxy TCP4", b"\r\n\r\nQ", b"\0"]
     {
-        assert_eq!(header(bytes), Err(ProxyHeaderError::NotProxy), "{}", bytes.escape_ascii());
+        assert_eq!(parse_header(bytes), Err(ProxyHeaderError::NotProxy), "{}", bytes.escape_ascii());
     }
 }
 
@@ -137,21 +137,21 @@ fn a_line_is_exactly_as_the_protocol_writes_it() {
         "PROXY TCP4 192.0.2.1\n198.51.100.1 1 2",
         "PROXY TCP4 192.0.2.1 198.51.100.1 1 2\r",
     ] {
-        assert_eq!(header(&v1(line)), Err(ProxyHeaderError::Line), "{line:?}");
+        assert_eq!(parse_header(&v1(line)), Err(ProxyHeaderError::Line), "{line:?}");
     }
-    assert_eq!(header(b"PROXY UNKNOWN \xff\r\n"), Err(ProxyHeaderError::Line), "not text");
+    assert_eq!(parse_header(b"PROXY UNKNOWN \xff\r\n"), Err(ProxyHeaderError::Line), "not text");
 }
 
 #[test]
 fn a_line_that_does_not_end_is_given_up_when_it_cannot_end_in_time() {
     let endless = [LINE_BEGIN, &[b'x'; LINE_LEN_MAX]].concat();
-    assert_eq!(header(&endless[..LINE_LEN_MAX - 2]), Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MAX)));
-    assert_eq!(header(&endless[..LINE_LEN_MAX - 1]), Err(ProxyHeaderError::LineTooLong));
+    assert_eq!(parse_header(&endless[..LINE_LEN_MAX - 2]), Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MAX)));
+    assert_eq!(parse_header(&endless[..LINE_LEN_MAX - 1]), Err(ProxyHeaderError::LineTooLong));
     let ending = [&endless[..LINE_LEN_MAX - 2], b"\r"].concat();
-    assert_eq!(header(&ending), Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MAX)));
-    assert_eq!(header(&[&endless[..LINE_LEN_MAX - 1], b"\r\n"].concat()), Err(ProxyHeaderError::LineTooLong));
+    assert_eq!(parse_header(&ending), Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MAX)));
+    assert_eq!(parse_header(&[&endless[..LINE_LEN_MAX - 1], b"\r\n"].concat()), Err(ProxyHeaderError::LineTooLong));
     assert_eq!(
-        header(b"PROXY TCP4 192.0.2.1 198.51.100.1 1 2\n"),
+        parse_header(b"PROXY TCP4 192.0.2.1 198.51.100.1 1 2\n"),
         Ok(ProxyHeaderProgress::NeedMore(40)),
         "no end without its CR"
     );
@@ -173,23 +173,23 @@ fn a_binary_header_is_of_version_2_and_for_tcp() {
         (0x21, 0x41),
         (0x21, 0xFF),
     ] {
-        assert_eq!(header(&v2(command, kind, &IPV4)), Err(ProxyHeaderError::Kind), "{command:#x} {kind:#x}");
+        assert_eq!(parse_header(&v2(command, kind, &IPV4)), Err(ProxyHeaderError::Kind), "{command:#x} {kind:#x}");
     }
 }
 
 #[test]
 fn lengths_that_lie_are_refused() {
-    assert_eq!(header(&v2(0x21, 0x11, &IPV4[..11])), Err(ProxyHeaderError::Length));
-    assert_eq!(header(&v2(0x21, 0x11, &[])), Err(ProxyHeaderError::Length));
-    assert_eq!(header(&v2(0x21, 0x21, &ipv6()[..35])), Err(ProxyHeaderError::Length));
+    assert_eq!(parse_header(&v2(0x21, 0x11, &IPV4[..11])), Err(ProxyHeaderError::Length));
+    assert_eq!(parse_header(&v2(0x21, 0x11, &[])), Err(ProxyHeaderError::Length));
+    assert_eq!(parse_header(&v2(0x21, 0x21, &ipv6()[..35])), Err(ProxyHeaderError::Length));
     for fields in [&[0x04][..], &[0x04, 0], &[0x04, 0, 1], &[0x04, 255, 255, 0], &field(FIELD_CRC32C, &[0; 3])] {
         let bytes = v2(0x21, 0x11, &[&IPV4[..], fields].concat());
-        assert_eq!(header(&bytes), Err(ProxyHeaderError::Length), "{fields:?}");
+        assert_eq!(parse_header(&bytes), Err(ProxyHeaderError::Length), "{fields:?}");
     }
     for command in [0x20, 0x21] {
         let too_long = [SIGNATURE, &[command, 0x11, 0x10, 0x01]].concat();
         assert_eq!(
-            header(&too_long),
+            parse_header(&too_long),
             Err(ProxyHeaderError::BlockTooLong(BLOCK_LEN_MAX + 1)),
             "known before any of it is read"
         );
@@ -206,6 +206,6 @@ fn a_checksum_that_is_there_has_to_be_right() {
     for index in (FIXED_LEN..checked.len()).filter(|index| *index != name) {
         let mut bent = checked.clone();
         bent[index] ^= 1;
-        assert!(header(&bent).is_err(), "byte {index}");
+        assert!(parse_header(&bent).is_err(), "byte {index}");
     }
 }

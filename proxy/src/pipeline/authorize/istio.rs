@@ -53,7 +53,7 @@ impl DirectCall<'_> {
         let app_port = *endpoint.ports.get(&port.port).unwrap_or(&port.port);
         // Authenticate a copy of the request, because Istio's sidecar needs the tokens that the JWT rules remove.
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
-        let mut copy = request.map(|request| Exchange::new(with_body(request, RequestBody::ended())));
+        let mut copy = request.map(|request| Exchange::new(with_body(request, RequestBody::empty())));
         if let Some(copy) = &mut copy {
             let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address), app_port);
             let rules: Vec<_> = rules.collect();

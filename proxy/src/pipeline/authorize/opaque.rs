@@ -80,7 +80,7 @@ impl Connection {
     }
 
     fn refuse_opaque(&self, reason: String) -> Error {
-        self.plane.metrics().refuse(FailureReason::Policy);
+        self.plane.metrics().count_refusal(FailureReason::Policy);
         Error::denied(reason)
     }
 }

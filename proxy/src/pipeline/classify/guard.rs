@@ -132,7 +132,7 @@ impl GuardedStream {
                     self.watch = None;
                     return Ok(());
                 }
-                connection.plane.metrics().refuse(FailureReason::Policy);
+                connection.plane.metrics().count_refusal(FailureReason::Policy);
                 refused(
                     "its bytes begin like a request, and requests to this port are checked: declare the port's protocol",
                 )

@@ -100,7 +100,7 @@ impl Connection {
             _ => PeerCredential::None,
         };
         let statement = exchange.map(|exchange| ForwardedClient {
-            client: exchange.client_address.or_else(|| client_of(self, exchange.request.headers())),
+            client: exchange.client_address.or_else(|| original_client_ip(self, exchange.request.headers())),
             ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
         });
         identify(view, credential, self.peer.remote_address(), statement.unwrap_or_default())
@@ -118,7 +118,7 @@ impl Connection {
     }
 
     /// Reports to the gateway that this client calls the workload in plaintext.
-    pub(crate) fn note_plaintext(&self) {
+    pub(crate) fn report_plaintext_client(&self) {
         if let Some(client) = self.peer.unauthenticated_address() {
             self.plane.note_plaintext(client);
         }
@@ -135,7 +135,7 @@ impl Connection {
 }
 
 /// The address of an unauthenticated client, also behind trusted proxies.
-pub(crate) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
+pub(crate) fn original_client_ip(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
     let trusts = |proxy| connection.listener.trusts_proxy(proxy);
     connection.peer.unauthenticated_address().map(|peer| client_address(headers, peer, trusts))
 }

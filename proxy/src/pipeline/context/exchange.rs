@@ -103,7 +103,7 @@ impl Exchange {
         }
         let headers = self.request.headers_mut();
         let caller = match (&connection.scope, &connection.peer) {
-            (ConnectionScope::Session(session, _), _) => Some(session.client_certificate(&connection.plane)),
+            (ConnectionScope::Session(session, _), _) => Some(session.xfcc_header(&connection.plane)),
             (_, DownstreamPeer::Istio(_, id)) => {
                 Some(client_certificate(connection.plane.identity().id().as_ref(), id))
             }

@@ -178,13 +178,13 @@ impl PeerSession {
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.
-    pub(crate) fn client_certificate(&self, plane: &DataPlane) -> HeaderValue {
+    pub(crate) fn xfcc_header(&self, plane: &DataPlane) -> HeaderValue {
         let written = || client_certificate(plane.identity().id().as_ref(), self.peer.id());
         self.client_certificate.get_or_init(written).clone()
     }
 
     /// Returns the description of the own workload to send with the next response.
-    pub(crate) fn describe_own(&self, plane: &DataPlane) -> Option<HeaderValue> {
+    pub(crate) fn describe_own_workload(&self, plane: &DataPlane) -> Option<HeaderValue> {
         self.last_pair.describe_own(plane.observer())
     }
 
@@ -200,7 +200,7 @@ impl PeerSession {
         let find = |description: Option<&_>| {
             let (called, caller) =
                 (CalledDestination::Service(self.service.clone()), PairEnd::of_peer(self.peer.id(), description));
-            plane.observer().incoming(protocol, called, caller, stands_in)
+            plane.observer().inbound_pair(protocol, called, caller, stands_in)
         };
         self.last_pair.get(description, protocol, find)
     }

@@ -150,8 +150,8 @@ impl RequestRecord {
     }
 
     /// Returns a future that completes when the local instance that responded [leaves its
-    /// service](crate::data_plane::DataPlane::departure).
-    pub(crate) fn departure(&self) -> Option<BoxFuture<'static, ()>> {
+    /// service](crate::data_plane::DataPlane::wait_for_departure).
+    pub(crate) fn wait_for_departure(&self) -> Option<BoxFuture<'static, ()>> {
         let (CalledDestination::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
         let is_landing =
             matches!(self.connection.scope, ConnectionScope::Session(..) | ConnectionScope::Application(_));
@@ -189,14 +189,14 @@ impl RequestRecord {
                 session.workload_pair(&self.connection.plane, *site, None, self.protocol())
             }
             ConnectionScope::Application(_) => {
-                observer.incoming(self.protocol(), self.service.clone(), self.connection.caller_labels(), false)
+                observer.inbound_pair(self.protocol(), self.service.clone(), self.connection.caller_labels(), false)
             }
             ConnectionScope::Authority
             | ConnectionScope::Redirected(_)
             | ConnectionScope::Port(..)
             | ConnectionScope::Routes(_) => {
                 let destination = PairEnd { cluster: self.other.cluster.clone(), ..PairEnd::default() };
-                let find = || observer.outgoing(self.protocol(), self.service.clone(), destination.clone());
+                let find = || observer.outbound_pair(self.protocol(), self.service.clone(), destination.clone());
                 self.connection.last_pair.get(self.protocol(), &self.service, &destination, find)
             }
         }

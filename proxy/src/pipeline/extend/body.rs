@@ -175,11 +175,11 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
     /// Continues without the failed plug-in if it fails open, and returns an error otherwise.
     pub(super) fn bypass(mut self, fault: PluginAbort) -> Result<Self, Error> {
-        self.let_pass(fault)?;
+        self.try_fail_open(fault)?;
         Ok(self)
     }
 
-    fn let_pass(&mut self, fault: PluginAbort) -> Result<(), Error> {
+    fn try_fail_open(&mut self, fault: PluginAbort) -> Result<(), Error> {
         let reason = match fault {
             PluginAbort::Broken(error) if self.is_response => return Err(Error::no_response(error.to_string())),
             PluginAbort::Broken(error) => return Err(error.into()),
@@ -222,7 +222,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
                     self.visit.set_outcome(Ok(reply));
                     "a plug-in responds to the request".into()
                 }
-                fault => match self.let_pass(fault) {
+                fault => match self.try_fail_open(fault) {
                     Ok(()) => continue,
                     Err(error) if self.is_response => error.into(),
                     Err(error) => {
@@ -293,7 +293,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 }
 
 impl Changed<RequestBody> {
-    pub(super) fn into_received(mut self, interims: Option<Interims>, keeps_length: bool) -> RequestBody {
+    pub(super) fn into_request_body(mut self, interims: Option<Interims>, keeps_length: bool) -> RequestBody {
         match self.complete_body() {
             Some((data, trailers)) => RequestBody::whole(&data, trailers, interims),
             None => RequestBody::derived(self.into_made(keeps_length), interims),

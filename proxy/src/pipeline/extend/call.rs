@@ -53,7 +53,7 @@ impl DataPlane {
 async fn call_for_plugin(plane: DataPlane, link: Arc<PluginLink>, stream: u32, call: Call) {
     let deadline = Instant::now() + Duration::from_millis(call.timeout.into());
     let (number, upstream) = (call.call, call.upstream.clone());
-    let answered = timeout_at(deadline, Box::pin(send(&plane, call, deadline))).await;
+    let answered = timeout_at(deadline, Box::pin(send_plugin_call(&plane, call, deadline))).await;
     let answer =
         answered.unwrap_or_else(|_| Err("no answer within the timeout of the call".into())).unwrap_or_else(|reason| {
             tracing::debug!(upstream, %reason, "a plug-in's call failed");
@@ -76,13 +76,13 @@ fn parse_upstream(upstream: &str) -> Option<(&str, u16)> {
     }
 }
 
-async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, BoxError> {
+async fn send_plugin_call(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, BoxError> {
     let (host, port) = parse_upstream(&call.upstream)
         .ok_or("the upstream must be host:port or an Istio cluster name without a subset")?;
     let found = destination_of_host(plane, plane.find_host(host, port).await, host, port)?;
-    let mut request = Request::new(RequestBody::ended());
+    let mut request = Request::new(RequestBody::empty());
     request.headers_mut().insert(HOST, HeaderValue::from_str(host)?);
-    for (name, value) in head::read(&call.headers) {
+    for (name, value) in head::decode_pairs(&call.headers) {
         let bad = |_| format!("the header {} has an invalid value", String::from_utf8_lossy(name));
         match name {
             b":path" => *request.uri_mut() = PathAndQuery::try_from(value).map(Uri::from)?,

@@ -15,7 +15,7 @@ type HeaderPair<'a> = (&'a [u8], &'a [u8]);
 
 /// Serializes header pairs as in Proxy-Wasm: the count, the lengths of all names and values, and then the names and
 /// values, each followed by a zero byte.
-fn write<'a, I: Iterator<Item = HeaderPair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
+fn encode_pairs<'a, I: Iterator<Item = HeaderPair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
     let number = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (count, length) =
         pairs().fold((0, 4), |(count, length), (name, value)| (count + 1, length + name.len() + value.len() + 10));
@@ -32,11 +32,11 @@ fn write<'a, I: Iterator<Item = HeaderPair<'a>>>(pairs: impl Fn() -> I) -> Bytes
     written.freeze()
 }
 
-fn fields(headers: &HeaderMap) -> impl Iterator<Item = HeaderPair<'_>> {
+fn pairs_without_host(headers: &HeaderMap) -> impl Iterator<Item = HeaderPair<'_>> {
     headers.iter().filter(|(name, _)| **name != HOST).map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()))
 }
 
-pub(super) fn of_request(request: &Request<RequestBody>, scheme: Scheme) -> Bytes {
+pub(super) fn encode_request_headers(request: &Request<RequestBody>, scheme: Scheme) -> Bytes {
     let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
     let host = request.headers().get(HOST).map(HeaderValue::as_bytes).unwrap_or_default();
     let target: [HeaderPair<'_>; 4] = [
@@ -45,30 +45,30 @@ pub(super) fn of_request(request: &Request<RequestBody>, scheme: Scheme) -> Byte
         (b":authority", host),
         (b":scheme", scheme.text().as_bytes()),
     ];
-    write(|| target.into_iter().chain(fields(request.headers())))
+    encode_pairs(|| target.into_iter().chain(pairs_without_host(request.headers())))
 }
 
 pub(super) fn of_response(response: &response::Parts) -> Bytes {
     let status: HeaderPair<'_> = (b":status", response.status.as_str().as_bytes());
-    write(|| [status].into_iter().chain(fields(&response.headers)))
+    encode_pairs(|| [status].into_iter().chain(pairs_without_host(&response.headers)))
 }
 
 pub(super) fn of_trailers(trailers: &HeaderMap) -> Bytes {
-    write(|| fields(trailers))
+    encode_pairs(|| pairs_without_host(trailers))
 }
 
-/// Parses header pairs in the format of [`write()`].
-pub(super) fn read(written: &[u8]) -> impl Iterator<Item = HeaderPair<'_>> {
+/// Parses header pairs in the format of [`encode_pairs()`].
+pub(super) fn decode_pairs(encoded: &[u8]) -> impl Iterator<Item = HeaderPair<'_>> {
     let number = |index: usize| {
-        let bytes = written.get(4 * index..4 * index + 4).and_then(|bytes| bytes.try_into().ok());
+        let bytes = encoded.get(4 * index..4 * index + 4).and_then(|bytes| bytes.try_into().ok());
         bytes.map_or(0, |bytes| u32::from_le_bytes(bytes) as usize)
     };
     // Each pair takes ten bytes at least.
-    let count = number(0).min(written.len() / 10);
+    let count = number(0).min(encoded.len() / 10);
     let mut position = 4 + 8 * count;
     (0..count).map_while(move |pair| {
         let mut text = |length: usize| {
-            let text = written.get(position..position.checked_add(length)?)?;
+            let text = encoded.get(position..position.checked_add(length)?)?;
             position += length + 1;
             Some(text)
         };
@@ -83,8 +83,8 @@ fn writable_field(name: &[u8], value: &[u8]) -> Option<(HeaderName, HeaderValue)
 }
 
 /// Adds the headers of a plug-in's own message. `Content-Length` is skipped: the data plane knows the body's length.
-pub(super) fn add_headers(headers: &mut HeaderMap, written: &[u8]) {
-    for (name, value) in read(written).filter_map(|(name, value)| writable_field(name, value)) {
+pub(super) fn add_headers(headers: &mut HeaderMap, encoded: &[u8]) {
+    for (name, value) in decode_pairs(encoded).filter_map(|(name, value)| writable_field(name, value)) {
         append_header(headers, name, value);
     }
 }
@@ -184,17 +184,17 @@ mod tests {
     #[test]
     fn pairs_are_read_as_they_are_written() {
         let pairs: [HeaderPair<'_>; 2] = [(b":path", b"/a"), (b"x-empty", b"")];
-        let written = write(|| pairs.into_iter());
-        assert_eq!(read(&written).collect::<Vec<_>>(), pairs);
+        let written = encode_pairs(|| pairs.into_iter());
+        assert_eq!(decode_pairs(&written).collect::<Vec<_>>(), pairs);
         for end in 0..written.len() {
-            assert!(read(&written[..end]).count() < 2 || end == written.len() - 1, "{end}");
+            assert!(decode_pairs(&written[..end]).count() < 2 || end == written.len() - 1, "{end}");
         }
-        assert_eq!(read(&[255; 40]).count(), 0);
+        assert_eq!(decode_pairs(&[255; 40]).count(), 0);
     }
 
     #[test]
     fn a_plugin_changes_no_header_that_data_planes_vouch_for() {
-        let mut request = Request::new(RequestBody::ended());
+        let mut request = Request::new(RequestBody::empty());
         request.headers_mut().insert("x-forwarded-client-cert", HeaderValue::from_static("URI=spiffe://a"));
         let changes = PluginMutations::read(
             vec![

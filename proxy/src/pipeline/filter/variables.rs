@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, RequestBody};
 use crate::observe::HOSTNAME;
-use crate::pipeline::context::{Connection, ConnectionScope, client_of};
+use crate::pipeline::context::{Connection, ConnectionScope, original_client_ip};
 
 /// The longest value with its variables replaced: as long as the head that it could repeat.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -90,7 +90,7 @@ impl Variables<'_> {
                 let client = if is_direct {
                     connection?.peer.unauthenticated_address()
                 } else {
-                    client_of(connection?, request.headers())
+                    original_client_ip(connection?, request.headers())
                 }?;
                 // The port is 0, as in Envoy for an address from `X-Forwarded-For`.
                 Some(if has_port { SocketAddr::new(client, 0).to_string() } else { client.to_string() })

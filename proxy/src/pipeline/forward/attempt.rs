@@ -90,16 +90,22 @@ impl Attempt<'_> {
             let Self { plane, destination, outgoing, .. } = self;
             let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
             if is_dry_run(outgoing.head) {
-                let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
+                let connected = istio.as_ref().unwrap_or_else(|| plane.application_pool()).try_connect(address).await;
                 return connected
                     .map(|()| reply::empty(StatusCode::OK))
                     .map_err(|error| error.into_attempt_error(false));
             }
             let policy = destination.service.traffic_policy(destination.port.port);
             let over_tls = outgoing.tls_pool(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
-            let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
+            let applications = over_tls.as_ref().unwrap_or_else(|| plane.application_pool());
             let sent = applications
-                .send(address, *is_http2, outgoing.reuse_conditions(PoolSettings::of(policy), false), body, &request)
+                .send(
+                    address,
+                    *is_http2,
+                    outgoing.reuse_conditions(PoolSettings::from_policy(policy), false),
+                    body,
+                    &request,
+                )
                 .await;
             return sent.map_err(|error| error.into_attempt_error(*is_http2));
         }
@@ -119,8 +125,12 @@ impl Attempt<'_> {
         let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
         let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
         let pair = self.protocol.map(|protocol| {
-            let instance = plane.observer().istio_instance(&endpoint.workload);
-            plane.observer().outgoing(protocol, CalledDestination::Service(destination.service.name.clone()), instance)
+            let instance = plane.observer().istio_instance_end(&endpoint.workload);
+            plane.observer().outbound_pair(
+                protocol,
+                CalledDestination::Service(destination.service.name.clone()),
+                instance,
+            )
         });
         *self.pair.lock() = pair;
         Ok(Some(pool))
@@ -146,7 +156,9 @@ impl Attempt<'_> {
                 body.expect_grown_window();
             }
         }
-        if (outgoing.safety() != RetrySafety::Safe || outgoing.needs_settings()) && lease.liveness().is_unconfirmed() {
+        if (outgoing.retry_safety() != RetrySafety::Safe || outgoing.needs_settings())
+            && lease.liveness().is_unconfirmed()
+        {
             // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
             // sessions.
             Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(suspicion)))
@@ -157,7 +169,7 @@ impl Attempt<'_> {
         waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| AttemptError::Refused(Error::bad_request(error)))?;
-        let may_be_repeated = outgoing.safety().may_repeat(Delivery::Unknown);
+        let may_be_repeated = outgoing.retry_safety().may_repeat(Delivery::Unknown);
         let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
@@ -212,7 +224,7 @@ pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: 
 
 impl AppError {
     fn into_attempt_error(self, is_http2: bool) -> AttemptError {
-        AttemptError::Failed(match (&self, self.delivery(false)) {
+        AttemptError::Failed(match (&self, self.delivery_state(false)) {
             (Self::Response(_, status, _), _) => return AttemptError::Refused(Error::new(*status, self.to_string())),
             (_, delivery) if delivery.may_be_delivered() => AttemptFailure::no_response(delivery, self),
             (_, Delivery::NoCapacity) => AttemptFailure::no_capacity(self),

@@ -37,7 +37,7 @@ pub(super) fn send(plane: &DataPlane, rule: &RouteRule, origin: &MirrorContext, 
             continue;
         }
         let Some(place) = plane.try_start_mirror() else { return };
-        let mut head = outgoing.build_request().map(|_| RequestBody::ended());
+        let mut head = outgoing.build_request().map(|_| RequestBody::empty());
         if let Some(headers) = &origin.headers {
             head.headers_mut().clone_from(headers);
         }

@@ -84,7 +84,7 @@ impl<'a> UpstreamRequest<'a> {
         host: &dyn Fn() -> String,
     ) -> (Self, RequestBody) {
         let Exchange { request, is_private, is_counted, prefers_http2, ingress, trace, .. } = exchange;
-        let mut received = std::mem::replace(request.body_mut(), RequestBody::ended());
+        let mut received = std::mem::replace(request.body_mut(), RequestBody::empty());
         if *is_private {
             // `100 Continue` at once: refusing an unread body would close the connection and lose its NTLM login.
             received.send_continue();
@@ -139,7 +139,7 @@ impl<'a> UpstreamRequest<'a> {
     }
 
     /// Buffers the body, up to the limit for retries.
-    pub(super) async fn read(&mut self, received: RequestBody) -> Result<(), BodyError> {
+    pub(super) async fn buffer_body(&mut self, received: RequestBody) -> Result<(), BodyError> {
         let reading = Replay::prepare(received);
         self.body = match self.deadline {
             // A timeout here is the client's fault.
@@ -152,18 +152,19 @@ impl<'a> UpstreamRequest<'a> {
     /// Returns the conditions for reusing a pooled connection to an application.
     pub(super) fn reuse_conditions(&self, pooling: PoolSettings, is_own_app: bool) -> Reuse<'_> {
         // A connection that has been idle for long may end with a reset.
-        let survives_reset = self.safety().may_repeat(if is_own_app { Delivery::Ended } else { Delivery::Unknown });
+        let survives_reset =
+            self.retry_safety().may_repeat(if is_own_app { Delivery::Ended } else { Delivery::Unknown });
         let is_repeatable = survives_reset && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
         Reuse { private: self.private, pooling, is_repeatable, has_route_retries: self.is_counted, is_own_app }
     }
 
     /// Returns how safe it is to send the request twice. An upgrade in any form is treated as a GET, unless it carries
     /// its original method.
-    pub(super) fn safety(&self) -> RetrySafety {
+    pub(super) fn retry_safety(&self) -> RetrySafety {
         match self.head.extensions().get::<OriginalMethod>() {
-            Some(OriginalMethod(method)) => RetrySafety::of(method),
+            Some(OriginalMethod(method)) => RetrySafety::from_method(method),
             None if self.asks_for_protocol() => RetrySafety::Safe,
-            None => RetrySafety::of(self.head.method()),
+            None => RetrySafety::from_method(self.head.method()),
         }
     }
 
@@ -208,10 +209,10 @@ impl<'a> UpstreamRequest<'a> {
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
-    pub(super) fn timeout_error(&self, is_session_silent: bool) -> AttemptFailure {
+    pub(super) fn timeout_error(&self, is_session_unresponsive: bool) -> AttemptFailure {
         let ending = if self.is_uploading() {
             AttemptOutcome::ClientFailed
-        } else if is_session_silent {
+        } else if is_session_unresponsive {
             AttemptOutcome::Unconfirmed
         } else {
             AttemptOutcome::TimedOut
@@ -240,8 +241,13 @@ impl<'a> UpstreamRequest<'a> {
     }
 
     /// Records a retry in the trace and the metrics.
-    pub(super) fn begin_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut RequestPeer) {
-        self.trace_next(plane, destination, other);
+    pub(super) fn record_retry(
+        &self,
+        plane: &DataPlane,
+        destination: &ServiceDestination,
+        request_peer: &mut RequestPeer,
+    ) {
+        self.start_retry_span(plane, destination, request_peer);
         if !is_dry_run(self.head) {
             plane
                 .metrics()
@@ -252,13 +258,13 @@ impl<'a> UpstreamRequest<'a> {
     }
 
     /// Ends the span of the attempt that failed, and begins that of the next one.
-    fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut RequestPeer) {
+    fn start_retry_span(&self, plane: &DataPlane, destination: &ServiceDestination, request_peer: &mut RequestPeer) {
         let failure = self.failure.lock().take();
         let Some(trace) = self.trace else { return };
         // No failure is recorded if the previous attempt was only overdue.
         let (ended, code, reason) =
             failure.unwrap_or_else(|| (SystemTime::now(), 0, "the peer stopped responding".to_owned()));
-        let (span, began) = other.span.unwrap_or((trace.span, trace.began));
+        let (span, began) = request_peer.span.unwrap_or((trace.span, trace.began));
         plane.telemetry().add_span(&Finished {
             trace,
             span,
@@ -278,13 +284,13 @@ impl<'a> UpstreamRequest<'a> {
             code,
             grpc_status: None,
             reason: Some(&reason),
-            upstream: other.upstream,
+            upstream: request_peer.upstream,
             client: None,
-            resent: other.attempts.saturating_sub(1),
+            resent: request_peer.attempts.saturating_sub(1),
         });
         let next = plane.balancer().random().max(1);
         self.span.store(next, Ordering::Relaxed);
-        other.span = Some((next, SystemTime::now()));
+        request_peer.span = Some((next, SystemTime::now()));
     }
 
     /// Builds the request for another data plane, with the service's `authority`. The client's own authority goes in a

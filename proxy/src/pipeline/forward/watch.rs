@@ -56,7 +56,7 @@ impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
         let Some(outgoing) = self.outgoing else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
-            let kind = CallKind::of(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
+            let kind = CallKind::from_call(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
             let ending = AttemptOutcome::for_abandoned_call(kind, self.pick.waiting_since(), self.session.as_deref());
             self.pick.record_ending(ending, Instant::now());
         }
@@ -80,8 +80,9 @@ impl RespondingAttempt {
         attempts: &Attempts<'_>,
     ) -> Self {
         let ending = AttemptOutcome::from_response_head(response);
-        let is_final =
-            ending.verdict() != HealthOutcome::Healthy || response.body().is_end_stream() || is_dry_run(outgoing.head);
+        let is_final = ending.health_outcome() != HealthOutcome::Healthy
+            || response.body().is_end_stream()
+            || is_dry_run(outgoing.head);
         if is_final {
             attempts.record_ending(&pick, ending);
         } else {

@@ -69,8 +69,8 @@ impl UpstreamTunnel {
         client: &mut S,
     ) -> io::Result<()> {
         match &mut self.transport {
-            TunnelTransport::Secured(stream, _) => detector.read_both(client, stream).await,
-            TunnelTransport::Direct(stream) => detector.read_both(client, stream).await,
+            TunnelTransport::Secured(stream, _) => detector.read_client_and_server(client, stream).await,
+            TunnelTransport::Direct(stream) => detector.read_client_and_server(client, stream).await,
         }
     }
 
@@ -120,13 +120,13 @@ pub(super) async fn open_with(
     let destination = refreshed.as_ref().unwrap_or(destination);
     let (service, port) = (&destination.service, destination.port.port);
     if service.is_http_only(port) {
-        plane.metrics().refuse(FailureReason::Policy);
+        plane.metrics().count_refusal(FailureReason::Policy);
         return Err(Error::denied(opaque::http_only_reason(port)));
     }
     let (name, limits) = (&service.name, &service.traffic_policy(port).limits);
     let traffic = plane.balancer().port_balancer(service, port);
     let crowded = |reason| {
-        plane.metrics().refuse(reason);
+        plane.metrics().count_refusal(reason);
         Error::busy(format!(
             "{name}: this client has as many connections to it as one client may have, or there are too many; close some"
         ))
@@ -156,7 +156,7 @@ pub(super) async fn open_with(
             }
         }
     };
-    while let Some((mut pick, opened)) = attempts.next(&mut hedged, start).await {
+    while let Some((mut pick, opened)) = attempts.next_result(&mut hedged, start).await {
         match opened {
             Ok((transport, pair)) => {
                 pick.record_opened(Instant::now());
@@ -238,7 +238,7 @@ async fn open_at(
         return Err(undelivered_failure(format!("CONNECT was answered with {}", response.status())).into());
     }
     let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
-    let stream = Switched::of(response.extensions_mut()).stream().await.map_err(undelivered_failure)?;
+    let stream = Switched::of(response.extensions_mut()).into_stream().await.map_err(undelivered_failure)?;
     Ok((TunnelTransport::Secured(stream, Some(lease)), pair))
 }
 
@@ -255,17 +255,19 @@ async fn open_direct(
     let (transport, instance) = match istio {
         Some(istio) => {
             let stream = istio.start_tls(stream, DownstreamProtocol::Bytes).await.map_err(undelivered_failure)?;
-            (TunnelTransport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
+            (TunnelTransport::Secured(stream, None), observer.istio_instance_end(&endpoint.workload))
         }
-        None => (TunnelTransport::Direct(stream), observer.local_instance()),
+        None => (TunnelTransport::Direct(stream), observer.local_instance_end()),
     };
     let pair = match &destination.external {
         Some(host) => {
-            observer.outgoing(CallProtocol::Tcp, CalledDestination::External(host.clone()), PairEnd::default())
+            observer.outbound_pair(CallProtocol::Tcp, CalledDestination::External(host.clone()), PairEnd::default())
         }
-        None => {
-            observer.outgoing(CallProtocol::Tcp, CalledDestination::Service(destination.service.name.clone()), instance)
-        }
+        None => observer.outbound_pair(
+            CallProtocol::Tcp,
+            CalledDestination::Service(destination.service.name.clone()),
+            instance,
+        ),
     };
     Ok((transport, pair))
 }

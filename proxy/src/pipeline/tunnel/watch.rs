@@ -39,7 +39,7 @@ pub(super) struct WatchedClient<'a, S> {
 
 impl<'a, S> WatchedClient<'a, S> {
     pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a SessionLiveness>, port: u16) -> Self {
-        let kind = CallKind::of(port, None);
+        let kind = CallKind::from_call(port, None);
         let waits_since = pick.expects_greeting(kind).then(Instant::now);
         Self { client, unanswered: Some(pick), session, kind, has_sent: false, has_ended: false, waits_since }
     }

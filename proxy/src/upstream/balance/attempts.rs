@@ -19,7 +19,7 @@ pub use engine::ATTEMPTS_MAX;
 use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryCost};
 pub(crate) use engine::{AttemptPolicy, RetrySafety};
 pub(crate) use failure::{AttemptFailure, Delivery};
-use isthmus_model::decision::comparison::scope::standbys;
+use isthmus_model::decision::comparison::scope::standby_groups;
 use isthmus_model::decision::plan::UpstreamKey;
 use tokio::time::{Instant, sleep_until};
 
@@ -64,7 +64,7 @@ impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
     }
 
     /// Waits for the earlier attempt of a hedged call, if any. Returns its result only if it got a response.
-    async fn response(&mut self) -> Option<F::Output> {
+    async fn wait_for_earlier_response(&mut self) -> Option<F::Output> {
         let ended = self.earlier.as_mut()?.await;
         self.earlier = None;
         ended.1.is_ok().then_some(ended)
@@ -95,7 +95,7 @@ impl<'a> Attempts<'a> {
 
     /// Runs attempts created by `start` until one completes, and returns its result. The caller must record that
     /// result. `None` if the attempts are exhausted.
-    pub(crate) async fn next<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
+    pub(crate) async fn next_result<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
         &mut self,
         hedged: &mut HedgeState<'s, F>,
         mut start: impl FnMut(Pick, &'s Suspicion) -> F,
@@ -106,7 +106,7 @@ impl<'a> Attempts<'a> {
         };
         while let Some(mut pick) = next.take() {
             if !self.call.is_dry_run {
-                pick.include_in_comparison(|| CallKind::of(self.destinations.port, self.call.request));
+                pick.include_in_comparison(|| CallKind::from_call(self.destinations.port, self.call.request));
             }
             let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
             let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
@@ -114,11 +114,11 @@ impl<'a> Attempts<'a> {
                 // Poll the attempt first, so that a request that was just sent is not cancelled as unsent.
                 tokio::select! {
                     biased;
-                    watched = suspicion.watch(attempt.as_mut(), known) => match watched {
+                    watched = suspicion.watch_attempt(attempt.as_mut(), known) => match watched {
                         WatchOutcome::Ended(ended) => return Some(ended),
                         WatchOutcome::Changed(suspected) => known = suspected,
                     },
-                    Some(ended) = hedged.response() => return Some(ended),
+                    Some(ended) = hedged.wait_for_earlier_response() => return Some(ended),
                     Some(way) = async { Some(Box::pin(self.pick_while_overdue(&to, known?)).await) } => next = Some(way),
                 }
             }
@@ -184,7 +184,7 @@ impl<'a> Attempts<'a> {
                 _ => pending().await,
             }
         };
-        if let Some(left) = self.destinations.pick_at(to).filter(|_| found.key() != to) {
+        if let Some(left) = self.destinations.pick_by_key(to).filter(|_| found.key() != to) {
             if stall.is_severe() {
                 let is_instance = self.destinations.sessions.has_answered_since(to, stall.since);
                 self.record_ending(
@@ -205,7 +205,9 @@ impl<'a> Attempts<'a> {
     pub(crate) fn record_ending(&self, pick: &Pick, ending: AttemptOutcome) {
         let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
         // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
-        if !self.call.is_dry_run && !matches!(ending.verdict(), HealthOutcome::Failed(failure) if is_excused(failure)) {
+        if !self.call.is_dry_run
+            && !matches!(ending.health_outcome(), HealthOutcome::Failed(failure) if is_excused(failure))
+        {
             pick.record_ending(ending, Instant::now());
         }
     }
@@ -238,7 +240,7 @@ impl<'a> Attempts<'a> {
     /// up.
     fn avoid_standbys(&mut self, alive: &Pick) {
         self.tried.standbys =
-            standbys(&self.destinations.current_service(), self.destinations.port, alive.key().cluster());
+            standby_groups(&self.destinations.current_service(), self.destinations.port, alive.key().cluster());
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.

@@ -103,7 +103,7 @@ impl Candidates {
         }
         let (first, second) = self.sample_two(random);
         let (a, b) = (&self.members[first], &self.members[second]);
-        let (share_a, share_b) = (a.target.share(warmup, now), b.target.share(warmup, now));
+        let (share_a, share_b) = (a.target.share_permille(warmup, now), b.target.share_permille(warmup, now));
         let second_is_better = if share_a == share_b {
             b.target.cost(b.weight, now).is_below(&a.target.cost(a.weight, now))
         } else {

@@ -32,7 +32,7 @@ pub(crate) struct CallKind(u8);
 impl CallKind {
     /// Returns the kind of a `request`, or of a TCP connection. Query values and path segments that look like IDs are
     /// ignored.
-    pub(crate) fn of(port: u16, request: Option<(&Method, &Uri)>) -> Self {
+    pub(crate) fn from_call(port: u16, request: Option<(&Method, &Uri)>) -> Self {
         let mut hasher = DefaultHasher::new();
         port.hash(&mut hasher);
         if let Some((method, uri)) = request {
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     fn kind(method: &str, target: &str) -> CallKind {
-        CallKind::of(80, Some((&method.parse().expect("valid"), &target.parse().expect("valid"))))
+        CallKind::from_call(80, Some((&method.parse().expect("valid"), &target.parse().expect("valid"))))
     }
 
     #[test]

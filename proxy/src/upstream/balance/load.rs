@@ -87,7 +87,7 @@ fn micros(duration: Duration) -> u64 {
 
 /// Whether two latencies differ by more than a quarter. Closer ones count as equal: with few samples they differ by
 /// chance, and choosing by that would skew the load.
-fn differ_much(a: u64, b: u64) -> bool {
+fn differ_significantly(a: u64, b: u64) -> bool {
     a.max(b).saturating_mul(4) > a.min(b).saturating_mul(5)
 }
 
@@ -162,7 +162,7 @@ impl UpstreamState {
 
     /// Returns the share of its normal traffic that the upstream gets, in per mille. Errors reduce the share: an
     /// upstream that fails or declines calls looks fast and idle, and would otherwise attract traffic.
-    pub(super) fn share(&self, warmup: &Warmup, now: Instant) -> u64 {
+    pub(super) fn share_permille(&self, warmup: &Warmup, now: Instant) -> u64 {
         self.slow_start_share(warmup, now).min(1_000 - self.error_permille(now)).max(SHARE_PERMILLE_MIN)
     }
 
@@ -307,7 +307,7 @@ impl LoadCost {
     pub(super) fn is_below(&self, other: &Self) -> bool {
         let (own_weight, other_weight) = (self.believed_weight(other), other.believed_weight(self));
         match (self.latency, other.latency) {
-            (Some(ours), Some(theirs)) if differ_much(ours, theirs) => {
+            (Some(ours), Some(theirs)) if differ_significantly(ours, theirs) => {
                 let finishes_in = |load: u32, latency: u64, weight: u128| {
                     (u128::from(load) + 1).saturating_mul(u128::from(latency)).saturating_mul(weight)
                 };
@@ -322,7 +322,7 @@ impl LoadCost {
         let weight = u128::from(self.weight);
         if weight == 1 || self.usual == 0 {
             1
-        } else if other.usual == 0 || self.usual <= other.usual || !differ_much(self.usual, other.usual) {
+        } else if other.usual == 0 || self.usual <= other.usual || !differ_significantly(self.usual, other.usual) {
             weight
         } else {
             (weight * u128::from(other.usual).pow(2) / u128::from(self.usual).pow(2)).max(1)

@@ -131,15 +131,15 @@ impl PortBalancer {
         let fits = |c: &Candidate| !tried.contains(&c.target.key) && c.admits(now);
         let from = |proximity: Proximity, candidates: &Candidates| {
             let chosen = candidates.pick_of_two(random >> 32, &planned.policy.warmup, now, fits)?;
-            Some(planned.pick(self, proximity, &candidates.members[chosen], now))
+            Some(planned.new_pick(self, proximity, &candidates.members[chosen], now))
         };
         let fresh = planned.plan.failover_order(low).filter(|level| !tried.is_level_exhausted(level.proximity));
         let rest = planned.plan.failover_order(low).filter(|level| tried.is_level_exhausted(level.proximity));
         let Some(pick) = fresh.chain(rest).find_map(|level| from(level.proximity, planned.candidates(level)?)) else {
-            return self.last_resort(service, port, tried, now);
+            return self.pick_last_resort(service, port, tried, now);
         };
         let receiver = planned
-            .redirect(pick.key().cluster(), random >> 16, now)
+            .diverted_candidates(pick.key().cluster(), random >> 16, now)
             .filter(|(proximity, _)| !tried.is_level_exhausted(*proximity));
         let moved = receiver.and_then(|(proximity, candidates)| from(*proximity, candidates));
         Some(moved.inspect(|_| pick.release_trial(now)).unwrap_or(pick))
@@ -163,7 +163,7 @@ impl PortBalancer {
         let grouped =
             own.upstream.for_client(score(client, ())).map(|upstream| self.new_candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
-        let picked = || planned.pick(self, level.proximity, own, now);
+        let picked = || planned.new_pick(self, level.proximity, own, now);
         (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
@@ -177,14 +177,14 @@ impl PortBalancer {
         random: impl FnOnce() -> u64,
         now: Instant,
     ) -> Option<Pick> {
-        let kind = || CallKind::of(port, request);
+        let kind = || CallKind::from_call(port, request);
         let suspect = Some(pick.target()).filter(|one| one.has_abandoned_calls(|its| its.wants_probe(kind(), now)))?;
         let (planned, random) = (self.current_plan(service, port, now), random());
         let is_silent = |one: &Candidate| one.target.has_abandoned_calls(|its: &AbandonedCalls| its.is_recent(now));
         let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
         let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
             let chosen = candidates.pick_of_two(random, &planned.policy.warmup, now, fits)?;
-            Some(planned.pick(self, level.proximity, &candidates.members[chosen], now))
+            Some(planned.new_pick(self, level.proximity, &candidates.members[chosen], now))
         })?;
         suspect.update_record(|record| record.abandoned_calls().map(|silence| silence.begin_probe(kind(), now)));
         probe.suspect = Some(suspect.clone());
@@ -212,12 +212,18 @@ impl PortBalancer {
         let (first, second) = (at(random & 0xFFFF_FFFF)?, at(random >> 32)?);
         let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
         let chosen = if is_better { second } else { first };
-        chosen.admits(now).then(|| planned.pick(self, pick.proximity, chosen, now))
+        chosen.admits(now).then(|| planned.new_pick(self, pick.proximity, chosen, now))
     }
 
     /// Chooses the destination `key`, if the service has it.
     #[must_use]
-    pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
+    pub fn pick_by_key(
+        self: &Arc<Self>,
+        service: &Service,
+        port: u16,
+        key: &UpstreamKey,
+        now: Instant,
+    ) -> Option<Pick> {
         // A plan reaches a remote sidecar through only one gateway, so restrict the plan to the gateway of `key`.
         let gateway = key.gateway_key();
         self.pick_any(service.with_alternatives(), port, now, |other| other == key || Some(other) == gateway.as_ref())
@@ -226,7 +232,7 @@ impl PortBalancer {
 
     /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt
     /// that may fail is better than certain failure.
-    fn last_resort(
+    fn pick_last_resort(
         self: &Arc<Self>,
         service: &Service,
         port: u16,
@@ -249,7 +255,14 @@ impl PortBalancer {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
             let (policy, candidate) = (service.traffic_policy(port), self.new_candidate(&destination, port, now));
-            Some(Pick::new(self, policy, EjectionLimit::of(service, port), level.proximity, &candidate, now))
+            Some(Pick::new(
+                self,
+                policy,
+                EjectionLimit::for_service_port(service, port),
+                level.proximity,
+                &candidate,
+                now,
+            ))
         })
     }
 

@@ -72,7 +72,7 @@ impl AttemptOutcome {
     /// waited without one, in seconds. An unreachable destination yields `None`, because it is ejected and its calls
     /// are retried.
     pub(super) fn comparison_outcome(self, took: Option<f64>, waited: f64) -> Option<CallOutcome> {
-        match self.verdict() {
+        match self.health_outcome() {
             HealthOutcome::Healthy => Some(CallOutcome::Answered(took)),
             HealthOutcome::Declined => {
                 Some(if self == Self::Closed { CallOutcome::Closed } else { CallOutcome::Refused })
@@ -84,7 +84,7 @@ impl AttemptOutcome {
     }
 
     /// Returns the effect of this outcome on the destination's health.
-    pub(crate) fn verdict(self) -> HealthOutcome {
+    pub(crate) fn health_outcome(self) -> HealthOutcome {
         match self {
             Self::Status(status) => match status.as_u16() {
                 502..=504 => HealthOutcome::Failed(FailureKind::GatewayError),
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn attempt_outcomes_map_to_expected_health_verdicts() {
-        let kind = CallKind::of(80, None);
+        let kind = CallKind::from_call(80, None);
         for (endings, verdict) in [
             (&[101, 200, 304].map(status)[..], Healthy),
             (&[404, 429, 501].map(status), Declined),
@@ -134,7 +134,7 @@ mod tests {
             (&[AttemptOutcome::Abandoned(kind)], Unanswered(kind)),
             (&[AttemptOutcome::Unconfirmed, AttemptOutcome::ClientFailed, AttemptOutcome::NoCapacity], Unknown),
         ] {
-            endings.iter().for_each(|ending| assert_eq!(ending.verdict(), verdict, "{ending:?}"));
+            endings.iter().for_each(|ending| assert_eq!(ending.health_outcome(), verdict, "{ending:?}"));
         }
     }
 
@@ -142,7 +142,7 @@ mod tests {
     fn grpc_status_gets_same_verdict_as_equivalent_http_status() {
         let counterparts = [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
         for (grpc, http) in (0..).zip(counterparts) {
-            assert_eq!(AttemptOutcome::Grpc(grpc).verdict(), status(http).verdict(), "{grpc}");
+            assert_eq!(AttemptOutcome::Grpc(grpc).health_outcome(), status(http).health_outcome(), "{grpc}");
         }
     }
 }

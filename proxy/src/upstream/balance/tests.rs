@@ -414,6 +414,6 @@ fn a_remote_sidecar_is_found_through_each_of_its_gateways() {
             gateway.east_west,
             Selection::Sidecar { id, variant: None },
         );
-        assert_eq!(Fixture::of(0).traffic.pick_at(&service, PORT, &key, Instant::now()).map(key_of), Some(key));
+        assert_eq!(Fixture::of(0).traffic.pick_by_key(&service, PORT, &key, Instant::now()).map(key_of), Some(key));
     }
 }

@@ -51,7 +51,7 @@ impl OutboundMoves {
     pub(in crate::upstream) async fn run(mut self: Box<Self>, on_move: impl Fn()) -> Infallible {
         let (mut used, mut failures, mut quiet_until) = (None, 0, Instant::now());
         loop {
-            let offer = match timeout(VIEW_CHECK_INTERVAL, self.signals.next()).await {
+            let offer = match timeout(VIEW_CHECK_INTERVAL, self.signals.next_signal()).await {
                 Ok(MoveSignal::Offer(offer)) if used != Some(offer) => offer,
                 Ok(_) => continue,
                 Err(_) => {
@@ -62,7 +62,10 @@ impl OutboundMoves {
                     continue;
                 }
             };
-            match timeout(MOVE_TIMEOUT, Box::pin(self.open(offer))).await.unwrap_or_else(|late| Err(late.into())) {
+            match timeout(MOVE_TIMEOUT, Box::pin(self.connect_for_move(offer)))
+                .await
+                .unwrap_or_else(|late| Err(late.into()))
+            {
                 Ok((stream, way)) => {
                     tracing::debug!(service = %self.service, from = %self.current_address, to = %way, "moving a session to a new connection");
                     (used, failures, self.current_address) = (Some(offer), 0, way);
@@ -109,7 +112,10 @@ impl OutboundMoves {
 
     /// Opens a new connection for a migrating session. Returns it with its address once the peer has confirmed the
     /// migration.
-    async fn open(&self, MoveOffer { secret, sidecar }: MoveOffer) -> io::Result<(TunableStream, SocketAddr)> {
+    async fn connect_for_move(
+        &self,
+        MoveOffer { secret, sidecar }: MoveOffer,
+    ) -> io::Result<(TunableStream, SocketAddr)> {
         let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
         let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());
         let config = self.identity.client_config(Arc::new(move |id: &SpiffeId| *id == peer), &[MOVE_ALPN]);
@@ -122,7 +128,7 @@ impl OutboundMoves {
         tls.flush().await?;
         tls.read_u8().await?;
         let mut stream = tls.into_inner().0.into_inner();
-        stream.tune();
+        stream.tune_for_wan();
         Ok((stream, way))
     }
 }

@@ -69,8 +69,9 @@ impl Lease {
         service: &ServiceName,
     ) -> Arc<Pair> {
         let called = || CalledDestination::Service(service.clone());
-        let find =
-            |description: Option<&_>| observer.outgoing(protocol, called(), PairEnd::of_peer(self.peer(), description));
+        let find = |description: Option<&_>| {
+            observer.outbound_pair(protocol, called(), PairEnd::of_peer(self.peer(), description))
+        };
         self.0.last_pair.get(description, protocol, find)
     }
 
@@ -95,7 +96,7 @@ impl Lease {
         tokio::select! {
             biased;
             settled = settled => settled.map_err(|_| SessionSendError::Refused),
-            never = self.0.liveness.report(suspicion.begin_step(false)) => match never {},
+            never = self.0.liveness.report_stalls(suspicion.begin_step(false)) => match never {},
         }
     }
 
@@ -111,9 +112,9 @@ impl Lease {
         };
         tokio::select! {
             biased;
-            () = self.0.liveness.confirm() => Ok(()),
+            () = self.0.liveness.ping_and_wait() => Ok(()),
             () = ended => Err(SessionSendError::NotSent("the session ended while it was idle".into())),
-            Some(never) = async { Some(self.0.liveness.report(suspicion?.begin_step(false)).await) } => match never {},
+            Some(never) = async { Some(self.0.liveness.report_stalls(suspicion?.begin_step(false)).await) } => match never {},
         }
     }
 
@@ -136,7 +137,7 @@ impl Lease {
                     Some(suspicion) => tokio::select! {
                         biased;
                         answered = exchange => answered,
-                        never = self.0.liveness.report(suspicion.begin_step(true)) => match never {},
+                        never = self.0.liveness.report_stalls(suspicion.begin_step(true)) => match never {},
                     },
                     None => exchange.await,
                 },

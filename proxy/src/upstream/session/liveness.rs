@@ -45,7 +45,7 @@ const PING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct SessionLiveness {
     /// Whether `state` holds a stall. Kept outside the lock because every request reads it.
     is_stalled: AtomicBool,
-    state: Mutex<LivenessState>,
+    state: Mutex<SessionLivenessState>,
     /// Notified when a stall begins or ends.
     changed: Notify,
     /// Whether a request has begun since the last check. `used` is notified when this becomes true.
@@ -56,7 +56,7 @@ pub(crate) struct SessionLiveness {
     answered: Notify,
 }
 
-struct LivenessState {
+struct SessionLivenessState {
     path: Arc<PathLiveness>,
     /// A lower bound on the time of the peer's last answer. Excludes the handshake, because the peer may send nothing
     /// after it.
@@ -70,7 +70,8 @@ impl SessionLiveness {
     /// Starts tracking a peer that has just answered a handshake.
     pub(super) fn new(path: Arc<PathLiveness>) -> Self {
         path.record_answer(Instant::now());
-        let state = Mutex::new(LivenessState { path, answered_at: None, stall: None, hedge_delay: Duration::ZERO });
+        let state =
+            Mutex::new(SessionLivenessState { path, answered_at: None, stall: None, hedge_delay: Duration::ZERO });
         let (is_stalled, changed, is_used, used, ping_requested, answered) = Default::default();
         Self { is_stalled, state, changed, is_used, used, ping_requested, answered }
     }
@@ -110,7 +111,7 @@ impl SessionLiveness {
 
     /// Whether the peer's last answer is too old to send a non-retryable request without a ping first.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        let LivenessState { path, answered_at: Some(heard_at), hedge_delay, .. } = &*self.state.lock() else {
+        let SessionLivenessState { path, answered_at: Some(heard_at), hedge_delay, .. } = &*self.state.lock() else {
             return false;
         };
         let Some(lately) = Instant::now().checked_sub(2 * IDLE_PING_INTERVAL + *hedge_delay) else { return false };
@@ -118,18 +119,18 @@ impl SessionLiveness {
     }
 
     /// Pings the peer, and waits for its answer.
-    pub(super) async fn confirm(&self) {
+    pub(super) async fn ping_and_wait(&self) {
         let answered = self.answered.notified();
         self.request_ping();
         answered.await;
     }
 
     /// Reports to `step` whenever a stall begins or ends.
-    pub(super) async fn report(&self, mut step: AttemptWait<'_>) -> Infallible {
+    pub(super) async fn report_stalls(&self, mut step: AttemptWait<'_>) -> Infallible {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            step.report(self.stall());
+            step.report_stall(self.stall());
             changed.await;
         }
     }
@@ -145,7 +146,7 @@ impl SessionLiveness {
 
     /// Pings the peer until a ping times out, and then fails the connection. `measured` holds the handshake's round
     /// trip.
-    pub(super) async fn watch(
+    pub(super) async fn monitor_peer(
         &self,
         mut pinger: Pinger,
         mut measured: RoundTrip,
@@ -267,11 +268,11 @@ mod tests {
                 }
             }
         });
-        let pinger = connection.pinger();
+        let pinger = connection.take_pinger();
         tokio::spawn(connection.run());
         let streams = StreamCount::default();
         pulse.record_use();
-        let mut watching = pin!(pulse.watch(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
+        let mut watching = pin!(pulse.monitor_peer(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
         let mut events = Vec::new();
         loop {
             let is_dead = tokio::select! {
@@ -297,12 +298,17 @@ mod tests {
         let ((near, far), pulse) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
         let (sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
-        let (pinger, watched) = (connection.pinger(), pulse.clone());
+        let (pinger, watched) = (connection.take_pinger(), pulse.clone());
         tokio::spawn(connection.run());
         tokio::spawn(async move { h2::server::handshake(far).await.expect("open").accept().await.map(|_| sender) });
         tokio::spawn(async move {
             watched
-                .watch(pinger, RoundTrip::default(), watch::channel(FirstMessage::Settings).1, &StreamCount::default())
+                .monitor_peer(
+                    pinger,
+                    RoundTrip::default(),
+                    watch::channel(FirstMessage::Settings).1,
+                    &StreamCount::default(),
+                )
                 .await
         });
         pulse
@@ -326,7 +332,7 @@ mod tests {
         }
         sleep(6 * second).await;
         assert!(pinged_within(50 * second).await == 0 && pulses.iter().all(|pulse| pulse.is_unconfirmed()));
-        pulses[3].confirm().await;
+        pulses[3].ping_and_wait().await;
         assert!(!pulses[3].is_unconfirmed() && pulses[4].is_unconfirmed());
         path.record_stall(Instant::now());
         assert_eq!(pinged_within(PING_CHECK_INTERVAL).await, 16);

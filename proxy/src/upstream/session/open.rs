@@ -88,7 +88,7 @@ impl Session {
             idle_since: AtomicU64::new(0),
             last_pair: SessionPair::default(),
         });
-        let (pinger, word, streams) = (connection.pinger(), first_message.clone(), session.streams.clone());
+        let (pinger, word, streams) = (connection.take_pinger(), first_message.clone(), session.streams.clone());
         let (own, moved) = (Arc::downgrade(&session), pool.metrics.sessions_moved.clone());
         let watching = OnWake::new(async move {
             let on_move = || {
@@ -101,7 +101,7 @@ impl Session {
                 if let Some(moves) = migrator { OnWake::new(moves.run(on_move)).await } else { pending().await }
             };
             tokio::select! {
-                () = pulse.watch(pinger, round_trip, word, &streams) => {}
+                () = pulse.monitor_peer(pinger, round_trip, word, &streams) => {}
                 never = moving => match never {},
             }
         });
@@ -136,7 +136,7 @@ impl Session {
     pub(super) fn end_stream(&self) {
         let millis = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.idle_since.store(millis, Ordering::Relaxed);
-        if self.flow.as_ref().is_some_and(|flow| flow.take_abandoned()) && self.streams() == 1 {
+        if self.flow.as_ref().is_some_and(|flow| flow.take_abandoned()) && self.stream_count() == 1 {
             self.retire();
         }
     }
@@ -155,7 +155,7 @@ impl Session {
         self.peer.id()
     }
 
-    pub(super) fn streams(&self) -> usize {
+    pub(super) fn stream_count(&self) -> usize {
         self.streams.count()
     }
 
@@ -171,7 +171,7 @@ impl Session {
 
     pub(super) fn idle_for(&self) -> Duration {
         let since = Duration::from_millis(self.idle_since.load(Ordering::Relaxed));
-        if self.streams() > 0 { Duration::ZERO } else { self.opened_at.elapsed().saturating_sub(since) }
+        if self.stream_count() > 0 { Duration::ZERO } else { self.opened_at.elapsed().saturating_sub(since) }
     }
 }
 
@@ -206,11 +206,11 @@ async fn drive_connection(
     metrics.tunnels.dec();
     if *first_message.borrow() != FirstMessage::Settings {
         // Without SETTINGS, the peer never accepted our certificate: that counts as a failed handshake.
-        metrics.handshake_failed(FailureReason::Tls);
+        metrics.count_failed_handshake(FailureReason::Tls);
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
         if *first_message.borrow() == FirstMessage::Refusal {
-            pool.note_refusal(&key);
+            pool.record_refusal(&key);
         }
         pool.remove_session(&key, &session);
     }

@@ -36,10 +36,10 @@ impl SessionSlot {
     /// Chooses a session for a request. If `may_spread` and the service has recently had long streams, each stream gets
     /// its own TCP connection: on a shared connection they would have one congestion window, and each lost packet would
     /// block them all.
-    pub(super) fn choose(&self, may_spread: bool) -> SessionChoice {
+    pub(super) fn choose_session(&self, may_spread: bool) -> SessionChoice {
         let answering = || self.sessions.iter().filter(|session| !session.liveness.is_stalled());
-        let session = answering().min_by_key(|session| (session.is_congested(), session.streams())).cloned();
-        let streams = session.as_ref().map(|session| (session.streams(), session.streams_max()));
+        let session = answering().min_by_key(|session| (session.is_congested(), session.stream_count())).cloned();
+        let streams = session.as_ref().map(|session| (session.stream_count(), session.streams_max()));
         let is_dedicated = may_spread
             && !matches!(streams, Some((0, _)))
             && self.sessions.len() + self.dials.len() < SESSIONS_MAX
@@ -65,7 +65,7 @@ impl SessionSlot {
     }
 
     fn is_busy(&self) -> bool {
-        !self.dials.is_empty() || self.sessions.iter().any(|session| session.is_open() && session.streams() > 0)
+        !self.dials.is_empty() || self.sessions.iter().any(|session| session.is_open() && session.stream_count() > 0)
     }
 
     fn is_empty(&self) -> bool {
@@ -126,16 +126,16 @@ impl SessionSlots {
     }
 
     /// Returns the longest recent handshake time among the relays to the destination's cluster.
-    pub(super) fn relayed_handshake(&self, destination: &Upstream, key: &UpstreamKey) -> Option<Duration> {
+    pub(super) fn slowest_relayed_handshake(&self, destination: &Upstream, key: &UpstreamKey) -> Option<Duration> {
         let (Upstream::Remote { backend, .. }, UpstreamKey::Remote(cluster, _, selection)) = (destination, key) else {
             return None;
         };
         let relays = backend.cluster.gateways.values().filter(|gateway| gateway.is_indirect);
         let keys = relays.map(|relay| UpstreamKey::Remote(cluster.clone(), relay.east_west, selection.clone()));
-        keys.filter_map(|key| self.known_path(&key)?.handshake()).max()
+        keys.filter_map(|key| self.known_path(&key)?.handshake_duration()).max()
     }
 
-    pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<PathLiveness> {
+    pub(super) fn get_or_create_path(&mut self, destination: &UpstreamKey) -> Arc<PathLiveness> {
         self.known_path(destination).unwrap_or_else(|| {
             // Prune unused paths only when the table would grow, so that the amortized cost is constant.
             if self.paths.len() == self.paths.capacity() {

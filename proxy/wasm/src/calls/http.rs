@@ -14,7 +14,7 @@ use crate::stream::MessageStage;
 const BODIES_LEN_MAX: usize = 64 * 1024 * 1024;
 
 /// Returns the headers or trailers for a proxy-wasm map type.
-fn map(host: &mut HostState, kind: i32) -> Result<&mut PluginHeaders, AbiStatus> {
+fn header_map(host: &mut HostState, kind: i32) -> Result<&mut PluginHeaders, AbiStatus> {
     let HostState { streams, context, answered, is_logging, .. } = host;
     // As in Envoy: while a request is logged, missing headers and trailers are no error.
     let absent = if *is_logging { AbiStatus::NotFound } else { AbiStatus::BadArgument };
@@ -36,29 +36,29 @@ fn map(host: &mut HostState, kind: i32) -> Result<&mut PluginHeaders, AbiStatus>
 }
 
 /// Serializes a header map for the plug-in.
-fn pairs(host: &mut HostState, kind: i32) -> Result<Vec<u8>, AbiStatus> {
-    match map(host, kind) {
+fn serialize_header_map(host: &mut HostState, kind: i32) -> Result<Vec<u8>, AbiStatus> {
+    match header_map(host, kind) {
         Ok(headers) => Ok(headers.write()),
         Err(AbiStatus::NotFound) => Ok(PluginHeaders::default().write()),
         Err(status) => Err(status),
     }
 }
 
-fn change(mut call: HostCall<'_>, kind: i32, name: GuestSlice, value: GuestSlice, change: Kind) -> Done {
+fn change_header(mut call: HostCall<'_>, kind: i32, name: GuestSlice, value: GuestSlice, change: Kind) -> Done {
     let value = call.read(value)?;
-    let count = map(call.host(), kind)?.len();
+    let count = header_map(call.host(), kind)?.len();
     call.charge(count)?;
-    let changed = call.with(name, |name, host| {
-        map(host, kind)?.change(change, name, &value).map_err(|Full| AbiStatus::InternalFailure)
+    let changed = call.with_guest_bytes(name, |name, host| {
+        header_map(host, kind)?.change(change, name, &value).map_err(|Full| AbiStatus::InternalFailure)
     })?;
     changed.map_err(HostCallError::Status)
 }
 
 /// Copies at most `max` bytes of a buffer, from `start`, to the plug-in.
-fn give_part(call: &mut HostCall<'_>, whole: &[u8], start: i32, max: i32, at: GuestSlice) -> Done {
+fn copy_range_to_guest(call: &mut HostCall<'_>, whole: &[u8], start: i32, max: i32, at: GuestSlice) -> Done {
     let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
     let part = whole.get(start..).ok_or(AbiStatus::BadArgument)?;
-    call.give(&part[..max.min(part.len())], at)
+    call.copy_to_guest(&part[..max.min(part.len())], at)
 }
 
 fn get_buffer(call: &mut HostCall<'_>, kind: i32, start: i32, max: i32, at: GuestSlice) -> Done {
@@ -66,16 +66,16 @@ fn get_buffer(call: &mut HostCall<'_>, kind: i32, start: i32, max: i32, at: Gues
     let whole = match kind {
         0 | 1 => {
             // The buffer is taken and put back to avoid a copy.
-            let whole = std::mem::take(host.content(kind == 1)?);
-            let given = give_part(call, &whole, start, max, at);
-            *call.host().content(kind == 1)? = whole;
+            let whole = std::mem::take(host.buffered_body(kind == 1)?);
+            let given = copy_range_to_guest(call, &whole, start, max, at);
+            *call.host().buffered_body(kind == 1)? = whole;
             return given;
         }
         4 | 5 => host.answered.as_ref().map(|answered| answered.body.clone()),
         7 => Some(host.start.configuration.clone()),
         _ => None,
     };
-    give_part(call, &whole.ok_or(AbiStatus::NotFound)?, start, max, at)
+    copy_range_to_guest(call, &whole.ok_or(AbiStatus::NotFound)?, start, max, at)
 }
 
 fn set_buffer(mut call: HostCall<'_>, kind: i32, start: i32, length: i32, bytes: GuestSlice) -> Done {
@@ -99,9 +99,9 @@ fn set_buffer(mut call: HostCall<'_>, kind: i32, start: i32, length: i32, bytes:
         (message.content, message.covered) = (bytes, message.held);
         return Ok(());
     }
-    let moved = host.content(is_response)?.len();
+    let moved = host.buffered_body(is_response)?.len();
     call.charge_for(moved)?;
-    let content = call.host().content(is_response)?;
+    let content = call.host().buffered_body(is_response)?;
     let start = start.min(content.len());
     let end = start.saturating_add(length).min(content.len());
     content.splice(start..end, bytes);
@@ -123,7 +123,7 @@ fn resume(host: &mut HostState, kind: i32) -> Done {
 }
 
 /// Sends a local response in place of the application's. Status 0 aborts the request.
-fn reply(host: &mut HostState, reply: Reply) -> Done {
+fn send_local_response(host: &mut HostState, reply: Reply) -> Done {
     let context = host.context;
     let stream = host.streams.get_mut(&context).ok_or(AbiStatus::BadArgument)?;
     let is_response = stream.response.stage != MessageStage::Awaited;
@@ -149,13 +149,15 @@ fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         "proxy_get_header_map_pairs",
         |caller: HttpCaller<'_>, kind: i32, at: i32, length_at: i32| {
             let mut call = HostCall::new(caller)?;
-            let pairs = pairs(call.host(), kind);
-            to_status(pairs.map_err(HostCallError::Status).and_then(|pairs| call.give(&pairs, (at, length_at))))
+            let pairs = serialize_header_map(call.host(), kind);
+            to_status(
+                pairs.map_err(HostCallError::Status).and_then(|pairs| call.copy_to_guest(&pairs, (at, length_at))),
+            )
         },
     )?;
     linker.func_wrap(ENV, "proxy_get_header_map_size", |caller: HttpCaller<'_>, kind: i32, at: i32| {
         let mut call = HostCall::new(caller)?;
-        let length = map(call.host(), kind).map(|headers| (headers.len(), headers.written_len()));
+        let length = header_map(call.host(), kind).map(|headers| (headers.len(), headers.written_len()));
         to_status(length.map_err(HostCallError::Status).and_then(|(count, length)| {
             call.charge(count)?;
             call.write_number(at, u32::try_from(length).unwrap_or(u32::MAX))
@@ -168,7 +170,7 @@ fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             let mut call = HostCall::new(caller)?;
             to_status(call.read((pairs, length)).and_then(|pairs| {
                 let headers = PluginHeaders::read(&Bytes::from(pairs)).ok_or(AbiStatus::BadArgument)?;
-                Ok(map(call.host(), kind)?.replace(headers).map_err(|Full| AbiStatus::InternalFailure)?)
+                Ok(header_map(call.host(), kind)?.replace(headers).map_err(|Full| AbiStatus::InternalFailure)?)
             }))
         },
     )?;
@@ -177,10 +179,10 @@ fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         "proxy_get_header_map_value",
         |caller: HttpCaller<'_>, kind: i32, name: i32, length: i32, at: i32, length_at: i32| {
             let mut call = HostCall::new(caller)?;
-            let value = call.with((name, length), |name, host| {
-                map(host, kind).and_then(|headers| headers.get(name).cloned().ok_or(AbiStatus::NotFound))
+            let value = call.with_guest_bytes((name, length), |name, host| {
+                header_map(host, kind).and_then(|headers| headers.get(name).cloned().ok_or(AbiStatus::NotFound))
             });
-            to_status(value.and_then(|value| call.give(&value?, (at, length_at))))
+            to_status(value.and_then(|value| call.copy_to_guest(&value?, (at, length_at))))
         },
     )?;
     for (function, kind) in [("proxy_replace_header_map_value", Kind::Set), ("proxy_add_header_map_value", Kind::Add)] {
@@ -188,7 +190,7 @@ fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             ENV,
             function,
             move |caller: HttpCaller<'_>, map: i32, name: i32, name_len: i32, value: i32, value_len: i32| {
-                to_status(change(HostCall::new(caller)?, map, (name, name_len), (value, value_len), kind))
+                to_status(change_header(HostCall::new(caller)?, map, (name, name_len), (value, value_len), kind))
             },
         )?;
     }
@@ -196,7 +198,7 @@ fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         ENV,
         "proxy_remove_header_map_value",
         |caller: HttpCaller<'_>, map: i32, name: i32, length: i32| {
-            to_status(change(HostCall::new(caller)?, map, (name, length), (0, 0), Kind::Remove))
+            to_status(change_header(HostCall::new(caller)?, map, (name, length), (0, 0), Kind::Remove))
         },
     )?;
     Ok(())
@@ -221,7 +223,7 @@ fn link_messages(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         to_status(resume(HostCall::new(caller)?.host(), kind))
     })?;
     linker.func_wrap(ENV, "proxy_close_stream", |caller: HttpCaller<'_>, _kind: i32| {
-        to_status(reply(HostCall::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
+        to_status(send_local_response(HostCall::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
     })?;
     linker.func_wrap(
         ENV,
@@ -239,7 +241,10 @@ fn link_messages(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             to_status(call.read((body, body_len)).and_then(|body| {
                 let headers = call.read((headers, headers_len))?.into();
                 let status = status.cast_unsigned();
-                reply(call.host(), Reply { status, headers, body: body.into(), grpc_status, ..Reply::default() })
+                send_local_response(
+                    call.host(),
+                    Reply { status, headers, body: body.into(), grpc_status, ..Reply::default() },
+                )
             }))
         },
     )?;

@@ -46,7 +46,7 @@ impl DefinedMetrics {
     }
 }
 
-fn report(host: &mut HostState, metric: Result<Metric, AbiStatus>) -> Result<(), HostCallError> {
+fn send_metric(host: &mut HostState, metric: Result<Metric, AbiStatus>) -> Result<(), HostCallError> {
     host.link.send(0, Out::Metric(metric?));
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             MetricType::Counter | MetricType::Gauge => Ok(value.saturating_add_signed(by)),
             MetricType::Histogram => Err(AbiStatus::BadArgument),
         });
-        to_status(report(host, changed))
+        to_status(send_metric(host, changed))
     })?;
     linker.func_wrap(ENV, "proxy_record_metric", |caller: C<'_>, number: i32, value: i64| {
         let mut call = HostCall::new(caller)?;
@@ -85,7 +85,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             MetricType::Counter => Ok(before.saturating_add(value.cast_unsigned())),
             MetricType::Gauge | MetricType::Histogram => Ok(value.cast_unsigned()),
         });
-        to_status(report(host, changed))
+        to_status(send_metric(host, changed))
     })?;
     linker.func_wrap(ENV, "proxy_get_metric", |caller: C<'_>, number: i32, at: i32| {
         let mut call = HostCall::new(caller)?;

@@ -35,7 +35,7 @@ pub(super) fn log(host: &mut HostState, level: u32, text: &[u8]) {
 }
 
 /// Returns a property, given as path segments separated by zero bytes.
-fn property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallError> {
+fn get_property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallError> {
     let text = |text: &str| Ok(Bytes::copy_from_slice(text.as_bytes()));
     match path {
         b"plugin_name" => return text(&host.start.name),
@@ -43,7 +43,7 @@ fn property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallError> {
         _ => {}
     }
     let Some(stream) = host.streams.get(&host.context) else { return Err(AbiStatus::NotFound.into()) };
-    if let Some(value) = of_headers(stream, path) {
+    if let Some(value) = header_property(stream, path) {
         return Ok(value);
     }
     let wanted = wanted::What::Property(Bytes::copy_from_slice(path));
@@ -52,7 +52,7 @@ fn property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallError> {
 }
 
 /// Returns a property that is derived from request or response headers. Numbers are encoded as in Envoy.
-fn of_headers(stream: &GuestStream, path: &[u8]) -> Option<Bytes> {
+fn header_property(stream: &GuestStream, path: &[u8]) -> Option<Bytes> {
     let mut names = path.split(|byte| *byte == 0);
     let (message, name, header) = (names.next()?, names.next()?, names.next());
     let headers = match message {
@@ -84,7 +84,10 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     const ENV: &str = "env";
     type C<'a> = Caller<'a, HostState>;
     linker.func_wrap(ENV, "proxy_log", |caller: C<'_>, level: i32, text: i32, length: i32| {
-        to_status(HostCall::new(caller)?.with((text, length), |text, host| log(host, level.cast_unsigned(), text)))
+        to_status(
+            HostCall::new(caller)?
+                .with_guest_bytes((text, length), |text, host| log(host, level.cast_unsigned(), text)),
+        )
     })?;
     linker.func_wrap(ENV, "proxy_get_log_level", |caller: C<'_>, at: i32| {
         to_status(HostCall::new(caller)?.write_number(at, LOG_LEVEL))
@@ -100,8 +103,8 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     linker.func_wrap(ENV, "proxy_get_property", |caller: C<'_>, path: i32, length: i32, at: i32, length_at: i32| {
         let mut call = HostCall::new(caller)?;
         call.charge(PROPERTY_FUEL)?;
-        let value = call.read((path, length)).and_then(|path| property(call.host(), &path));
-        to_status(value.and_then(|value| call.give(&value, (at, length_at))))
+        let value = call.read((path, length)).and_then(|path| get_property(call.host(), &path));
+        to_status(value.and_then(|value| call.copy_to_guest(&value, (at, length_at))))
     })?;
     // Ignored: nothing else would read a property that a plug-in sets.
     linker.func_wrap(ENV, "proxy_set_property", |_: i32, _: i32, _: i32, _: i32| 0)?;
@@ -145,7 +148,7 @@ mod tests {
             (b"source\0address", None),
             (b"", None),
         ] {
-            assert_eq!(of_headers(&stream, path).as_deref(), expected, "{}", String::from_utf8_lossy(path));
+            assert_eq!(header_property(&stream, path).as_deref(), expected, "{}", String::from_utf8_lossy(path));
         }
     }
 }

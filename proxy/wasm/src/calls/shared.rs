@@ -26,7 +26,7 @@ pub(crate) struct SharedData {
 
 impl SharedData {
     /// Accounts for `more` bytes that replace `before` bytes. Fails beyond `BYTES_MAX`.
-    fn take(&mut self, more: usize, before: usize) -> Result<(), AbiStatus> {
+    fn reserve_bytes(&mut self, more: usize, before: usize) -> Result<(), AbiStatus> {
         let bytes = self.bytes.saturating_sub(before) + more;
         if bytes > BYTES_MAX {
             return Err(AbiStatus::InternalFailure);
@@ -35,24 +35,24 @@ impl SharedData {
         Ok(())
     }
 
-    fn set(&mut self, key: &[u8], value: Vec<u8>, expected: u32) -> Result<(), AbiStatus> {
+    fn set(&mut self, key: &[u8], value: Vec<u8>, expected_cas: u32) -> Result<(), AbiStatus> {
         let known = self.values.get(key);
-        if expected != 0 && known.is_none_or(|(_, change)| *change != expected) {
+        if expected_cas != 0 && known.is_none_or(|(_, change)| *change != expected_cas) {
             return Err(AbiStatus::CasMismatch);
         }
         let before = known.map_or(0, |(value, _)| ENTRY_BYTES + key.len() + value.len());
-        self.take(ENTRY_BYTES + key.len() + value.len(), before)?;
+        self.reserve_bytes(ENTRY_BYTES + key.len() + value.len(), before)?;
         self.changes = self.changes.wrapping_add(1).max(1);
         self.values.insert(key.to_vec(), (value, self.changes));
         Ok(())
     }
 
     /// Returns the id of the named queue, creating it if necessary.
-    fn register(&mut self, name: &[u8]) -> Result<u32, AbiStatus> {
+    fn register_queue(&mut self, name: &[u8]) -> Result<u32, AbiStatus> {
         if let Some(number) = self.find(name) {
             return Ok(number);
         }
-        self.take(ENTRY_BYTES + name.len(), 0)?;
+        self.reserve_bytes(ENTRY_BYTES + name.len(), 0)?;
         self.queues.push((name.to_vec(), VecDeque::new()));
         Ok(u32::try_from(self.queues.len()).unwrap_or(u32::MAX))
     }
@@ -69,7 +69,7 @@ impl SharedData {
 
     fn enqueue(&mut self, number: i32, value: Vec<u8>) -> Result<(), AbiStatus> {
         self.queue(number)?;
-        self.take(ENTRY_BYTES + value.len(), 0)?;
+        self.reserve_bytes(ENTRY_BYTES + value.len(), 0)?;
         self.queue(number)?.push_back(value);
         Ok(())
     }
@@ -89,10 +89,10 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         "proxy_get_shared_data",
         |caller: C<'_>, key: i32, key_len: i32, at: i32, length_at: i32, change_at: i32| {
             let mut call = HostCall::new(caller)?;
-            let found = call.with((key, key_len), |key, host| host.shared.values.get(key).cloned());
+            let found = call.with_guest_bytes((key, key_len), |key, host| host.shared.values.get(key).cloned());
             to_status(found.and_then(|found| {
                 let (value, change) = found.ok_or(AbiStatus::NotFound)?;
-                call.give(&value, (at, length_at))?;
+                call.copy_to_guest(&value, (at, length_at))?;
                 call.write_number(change_at, change)
             }))
         },
@@ -104,7 +104,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             let mut call = HostCall::new(caller)?;
             to_status(call.read((value, value_len)).and_then(|value| {
                 let set = |key: &[u8], host: &mut HostState| host.shared.set(key, value, expected.cast_unsigned());
-                call.with((key, key_len), set)?.map_err(HostCallError::Status)
+                call.with_guest_bytes((key, key_len), set)?.map_err(HostCallError::Status)
             }))
         },
     )?;
@@ -112,7 +112,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         let mut call = HostCall::new(caller)?;
         let count = call.host().shared.queues.len();
         call.charge(count)?;
-        let number = call.with((name, length), |name, host| host.shared.register(name));
+        let number = call.with_guest_bytes((name, length), |name, host| host.shared.register_queue(name));
         to_status(number.and_then(|number| call.write_number(at, number?)))
     })?;
     linker.func_wrap(
@@ -122,7 +122,8 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             let mut call = HostCall::new(caller)?;
             let count = call.host().shared.queues.len();
             call.charge(count)?;
-            let number = call.with((name, length), |name, host| host.shared.find(name).ok_or(AbiStatus::NotFound));
+            let number =
+                call.with_guest_bytes((name, length), |name, host| host.shared.find(name).ok_or(AbiStatus::NotFound));
             to_status(number.and_then(|number| call.write_number(at, number?)))
         },
     )?;
@@ -142,7 +143,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     linker.func_wrap(ENV, "proxy_dequeue_shared_queue", |caller: C<'_>, queue: i32, at: i32, length_at: i32| {
         let mut call = HostCall::new(caller)?;
         let value = call.host().shared.dequeue(queue);
-        to_status(value.map_err(HostCallError::Status).and_then(|value| call.give(&value, (at, length_at))))
+        to_status(value.map_err(HostCallError::Status).and_then(|value| call.copy_to_guest(&value, (at, length_at))))
     })?;
     Ok(())
 }
@@ -164,7 +165,7 @@ mod tests {
     #[test]
     fn shared_data_is_bounded() {
         let mut shared = SharedData::default();
-        let queue = shared.register(b"a").expect("there is room").cast_signed();
+        let queue = shared.register_queue(b"a").expect("there is room").cast_signed();
         let full =
             |shared: &mut SharedData| (0..100).find_map(|_| shared.enqueue(queue, vec![0; BYTES_MAX / 10]).err());
         assert_eq!(full(&mut shared), Some(AbiStatus::InternalFailure));

@@ -16,7 +16,7 @@ const CALLS_LEN_MAX: usize = 16 * 1024 * 1024;
 const TIMEOUT_MAX: u32 = 60_000;
 
 /// Sends a call, and writes its id to the plug-in's memory at `at`.
-fn send(mut call: HostCall<'_>, sent: Sent, at: i32) -> Done {
+fn dispatch_call(mut call: HostCall<'_>, sent: Sent, at: i32) -> Done {
     let count = call.host().calls.len();
     call.charge(count)?;
     let (length, host) = (sent.encoded_len(), call.host());
@@ -32,7 +32,7 @@ fn send(mut call: HostCall<'_>, sent: Sent, at: i32) -> Done {
     call.write_number(at, number)
 }
 
-fn text(bytes: Vec<u8>) -> Result<String, HostCallError> {
+fn decode_utf8(bytes: Vec<u8>) -> Result<String, HostCallError> {
     String::from_utf8(bytes).map_err(|_| AbiStatus::BadArgument.into())
 }
 
@@ -63,7 +63,7 @@ fn link_http(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             let mut call = HostCall::new(caller)?;
             let mut sent = || {
                 Ok(Sent {
-                    upstream: text(call.read((upstream, upstream_len))?)?,
+                    upstream: decode_utf8(call.read((upstream, upstream_len))?)?,
                     headers: call.read((headers, headers_len))?.into(),
                     body: call.read((body, body_len))?.into(),
                     trailers: call.read((trailers, trailers_len))?.into(),
@@ -71,7 +71,7 @@ fn link_http(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
                     ..Sent::default()
                 })
             };
-            to_status(sent().and_then(|sent| send(call, sent, at)))
+            to_status(sent().and_then(|sent| dispatch_call(call, sent, at)))
         },
     )?;
     Ok(())
@@ -97,13 +97,13 @@ fn link_grpc(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
             let mut call = HostCall::new(caller)?;
             let mut sent = || {
                 let (service, method) =
-                    (text(call.read((service, service_len))?)?, text(call.read((method, method_len))?)?);
+                    (decode_utf8(call.read((service, service_len))?)?, decode_utf8(call.read((method, method_len))?)?);
                 let metadata = PluginHeaders::read(&call.read((metadata, metadata_len))?.into());
                 let mut headers = metadata.ok_or(AbiStatus::BadArgument)?;
                 let path = format!("/{service}/{method}");
                 headers.change(Kind::Set, b":path", path.as_bytes()).map_err(|Full| AbiStatus::BadArgument)?;
                 Ok(Sent {
-                    upstream: text(call.read((upstream, upstream_len))?)?,
+                    upstream: decode_utf8(call.read((upstream, upstream_len))?)?,
                     headers: headers.write().into(),
                     body: call.read((message, message_len))?.into(),
                     timeout: timeout.cast_unsigned(),
@@ -111,7 +111,7 @@ fn link_grpc(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
                     ..Sent::default()
                 })
             };
-            to_status(sent().and_then(|sent| send(call, sent, at)))
+            to_status(sent().and_then(|sent| dispatch_call(call, sent, at)))
         },
     )?;
     Ok(())
@@ -143,7 +143,7 @@ fn link_streams(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
                 }
                 None => (0, Vec::new()),
             };
-            to_status(call.write_number(code_at, code).and_then(|()| call.give(&message, (at, length_at))))
+            to_status(call.write_number(code_at, code).and_then(|()| call.copy_to_guest(&message, (at, length_at))))
         },
     )?;
     Ok(())

@@ -17,7 +17,7 @@ const INFO: u32 = 2;
 const ERROR: u32 = 4;
 
 /// Converts a result to a WASI errno. Every error status becomes `EINVAL`.
-fn wasi(done: Result<(), HostCallError>) -> wasmtime::Result<i32> {
+fn to_errno(done: Result<(), HostCallError>) -> wasmtime::Result<i32> {
     to_status(done).map(|status| if status == 0 { 0 } else { 28 })
 }
 
@@ -25,7 +25,13 @@ fn number(memory: &[u8]) -> i32 {
     memory.try_into().map(i32::from_le_bytes).unwrap_or_default()
 }
 
-fn write(mut call: HostCall<'_>, file: i32, pieces: i32, count: i32, written_at: i32) -> Result<(), HostCallError> {
+fn write_to_log(
+    mut call: HostCall<'_>,
+    file: i32,
+    pieces: i32,
+    count: i32,
+    written_at: i32,
+) -> Result<(), HostCallError> {
     let (mut text, mut length) = (Vec::new(), 0_usize);
     let pieces = call.read((pieces, count.clamp(0, PIECES_MAX) * 8))?;
     for piece in pieces.chunks_exact(8) {
@@ -46,9 +52,9 @@ fn environment(host: &HostState) -> Vec<Vec<u8>> {
     variables.map(|variable| format!("{}={}\0", variable.name, variable.value).into_bytes()).collect()
 }
 
-fn random(mut call: HostCall<'_>, at: i32, length: i32) -> Result<(), HostCallError> {
+fn fill_random(mut call: HostCall<'_>, at: i32, length: i32) -> Result<(), HostCallError> {
     call.charge_for(length.cast_unsigned() as usize)?;
-    let (memory, _) = call.memory()?;
+    let (memory, _) = call.memory_and_host()?;
     let (start, length) = (at.cast_unsigned() as usize, length.cast_unsigned() as usize);
     let mut place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(AbiStatus::BadArgument)?;
     while !place.is_empty() {
@@ -78,14 +84,14 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         if !matches!(file, 1 | 2) {
             return Ok(NO_FILE);
         }
-        wasi(write(HostCall::new(caller)?, file, pieces, count, at))
+        to_errno(write_to_log(HostCall::new(caller)?, file, pieces, count, at))
     })?;
     linker.func_wrap(WASI, "environ_sizes_get", |caller: C<'_>, count_at: i32, length_at: i32| {
         let mut call = HostCall::new(caller)?;
         let variables = environment(call.host());
         let length = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
         let total = variables.iter().map(Vec::len).sum();
-        wasi(
+        to_errno(
             call.write_number(count_at, length(variables.len()))
                 .and_then(|()| call.write_number(length_at, length(total))),
         )
@@ -96,7 +102,7 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
         for variable in environment(call.host()) {
             let written = call.write(place, &text.to_le_bytes()).and_then(|()| call.write(text, &variable));
             if written.is_err() {
-                return wasi(written);
+                return to_errno(written);
             }
             place = place.wrapping_add(4);
             text = text.wrapping_add(i32::try_from(variable.len()).unwrap_or(i32::MAX));
@@ -105,18 +111,18 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     })?;
     linker.func_wrap(WASI, "args_sizes_get", |caller: C<'_>, count_at: i32, length_at: i32| {
         let mut call = HostCall::new(caller)?;
-        wasi(call.write_number(count_at, 0).and_then(|()| call.write_number(length_at, 0)))
+        to_errno(call.write_number(count_at, 0).and_then(|()| call.write_number(length_at, 0)))
     })?;
     linker.func_wrap(WASI, "args_get", |_: i32, _: i32| 0)?;
     linker.func_wrap(WASI, "clock_time_get", |caller: C<'_>, _clock: i32, _precision: i64, at: i32| {
-        wasi(HostCall::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
+        to_errno(HostCall::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
     })?;
     linker.func_wrap(WASI, "random_get", |caller: C<'_>, at: i32, length: i32| {
-        wasi(random(HostCall::new(caller)?, at, length))
+        to_errno(fill_random(HostCall::new(caller)?, at, length))
     })?;
     linker.func_wrap(WASI, "sched_yield", || 0)?;
     linker.func_wrap(WASI, "poll_oneoff", |caller: C<'_>, awaited: i32, events: i32, count: i32, at: i32| {
-        wasi(poll(HostCall::new(caller)?, awaited, events, count.clamp(0, PIECES_MAX), at))
+        to_errno(poll(HostCall::new(caller)?, awaited, events, count.clamp(0, PIECES_MAX), at))
     })?;
     linker.func_wrap(WASI, "proc_exit", |code: i32| -> wasmtime::Result<()> {
         bail!("it ended itself with code {code}")

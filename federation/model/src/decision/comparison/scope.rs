@@ -21,11 +21,11 @@ pub fn service_to_compare(service: &Service, port: u16) -> Option<&Service> {
         && whole.remotes.len() + usize::from(!whole.endpoints.is_empty()) > 1
         && !(whole.has_session_affinity || policy.affinity.is_some() || policy.outliers.is_stated)
         && whole.locality_shares(port).len() < 2
-        && !claims(whole, port).any(|claim| matches!(claim, TrafficClaim::Share(_)));
+        && !traffic_claims(whole, port).any(|claim| matches!(claim, TrafficClaim::Share(_)));
     is_compared.then_some(whole)
 }
 
-fn claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
+fn traffic_claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
     let steering = service.steering().filter(|_| uses_export_steering(service, port)).into_iter();
     steering
         .flat_map(|steering| steering.own.iter().chain(steering.others.values()))
@@ -35,49 +35,53 @@ fn claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
 /// Whether any cluster exports the service with a failover priority that applies to `port`.
 #[must_use]
 pub fn has_priorities(service: &Service, port: u16) -> bool {
-    claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_)))
+    traffic_claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_)))
 }
 
-fn standing(service: &Service, cluster: Option<&ClusterName>) -> ClusterSteering {
+fn cluster_steering(service: &Service, cluster: Option<&ClusterName>) -> ClusterSteering {
     service.steering().map(|steering| steering.for_cluster(cluster)).unwrap_or_default()
 }
 
-fn rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
-    TrafficClaim::rank(standing(service, cluster).claim.filter(|_| uses_export_steering(service, port)))
+fn cluster_rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
+    TrafficClaim::rank(cluster_steering(service, cluster).claim.filter(|_| uses_export_steering(service, port)))
 }
 
 /// Returns the clusters that have a lower priority than `active` and currently receive no traffic.
 #[must_use]
-pub fn standbys(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
+pub fn standby_groups(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
     if !has_priorities(service, port) {
         return Vec::new();
     }
     let plan = plan(service, port, None, |_| true);
     let all = service.remotes.iter().map(|remote| Some(&remote.cluster.name)).chain([None]);
-    let behind = all.filter(|cluster| rank(service, port, *cluster) > rank(service, port, active));
+    let behind = all.filter(|cluster| cluster_rank(service, port, *cluster) > cluster_rank(service, port, active));
     behind.filter(|cluster| serving_clusters(&plan).all(|other| other != *cluster)).map(Option::<&_>::cloned).collect()
 }
 
-fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
+fn level_clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
     level.destinations.iter().map(Upstream::cluster)
 }
 
 /// Returns the clusters to which `plan` assigns traffic.
 fn serving_clusters(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
-    plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters)
+    plan.levels.iter().filter(|level| level.share > 0).flat_map(level_clusters)
 }
 
 /// Returns the eligible failover targets in `plan`, nearest first. Standby and evacuated clusters are excluded.
 #[must_use]
-pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
-    let present =
-        || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated_permille == 0);
+pub fn shift_targets(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
+    let present = || {
+        plan.levels
+            .iter()
+            .flat_map(level_clusters)
+            .filter(|cluster| cluster_steering(service, *cluster).evacuated_permille == 0)
+    };
     // The local cluster may keep its own calls regardless of its priority.
-    let active = serving_clusters(plan).chain(present()).map(|cluster| rank(service, port, cluster)).min();
+    let active = serving_clusters(plan).chain(present()).map(|cluster| cluster_rank(service, port, cluster)).min();
     let keeps_own = service.steering().is_some_and(|steering| steering.prefers_local);
     let mut found: Vec<Group> = Vec::new();
-    for cluster in
-        present().filter(|cluster| Some(rank(service, port, *cluster)) == active || (keeps_own && cluster.is_none()))
+    for cluster in present()
+        .filter(|cluster| Some(cluster_rank(service, port, *cluster)) == active || (keeps_own && cluster.is_none()))
     {
         if found.len() < RECEIVERS_MAX && found.iter().all(|known| known.as_ref() != cluster) {
             found.push(cluster.cloned());

@@ -3,11 +3,11 @@
 //!
 //! | phase | finding | next |
 //! | --- | --- | --- |
-//! | trial | the other group is clearly better | moving |
+//! | trial | the target is clearly better | moving |
 //! | trial | it is not, or the suspect is healthy | resting, twice as long each time |
-//! | moving | the other group has become worse than in its trial | the share is cut, and then grows slowly |
+//! | moving | the target has become worse than in its trial | the share is cut, and then grows slowly |
 //! | moving | the suspect's calls are still bad | the share grows, up to all but a few calls |
-//! | moving | they are good, or no worse than the other group's | the share shrinks; at 0, resting |
+//! | moving | they are good, or no worse than the target's | the share shrinks; at 0, resting |
 //! | resting | the rest is over, or the suspect has become worse still | trial |
 //!
 //! An overloaded cluster thus keeps as many calls as it answers in time. In names, `near` is the suspect cluster, and
@@ -156,7 +156,7 @@ impl Shift {
     /// degraded cluster's call results.
     pub(super) fn restart_trial_if_due(&mut self, recent: &Tally, now: f64) -> bool {
         let is_worse = recent.z_score_above(&self.results.near.tally) >= Z_SCORE_PROVEN
-            && self.results.near.tally.mean() < BETTER_COST_RATIO * recent.mean();
+            && self.results.near.tally.mean_cost() < BETTER_COST_RATIO * recent.mean_cost();
         let is_due = self.is_resting() && (is_worse || now >= self.since + self.rest_secs);
         if is_due {
             self.share = if is_worse || self.rest_secs == 0.0 { TRIAL_SHARE } else { TRIAL_SHARE_MIN };
@@ -165,27 +165,27 @@ impl Shift {
         is_due
     }
 
-    pub(super) fn add(&mut self, group: &Group, new: &Tally, began: f64, now: f64) {
+    pub(super) fn add_results(&mut self, group: &Group, new_results: &Tally, began: f64, now: f64) {
         if self.is_resting() || began < self.since {
             return;
         }
         let (results, is_trial) = (&mut self.results, self.phase != ShiftPhase::Moving);
         if *group == self.from {
-            results.near.add(new, now);
-            *if is_trial { &mut results.trial.0 } else { &mut results.step } += new;
+            results.near.add(new_results, now);
+            *if is_trial { &mut results.trial.0 } else { &mut results.step } += new_results;
         } else if *group == self.to {
-            results.far.add(new, now);
+            results.far.add(new_results, now);
             if began < self.cut_at {
                 return;
             }
             if is_trial {
-                results.trial.1 += new;
+                results.trial.1 += new_results;
             } else {
-                results.far_since_cut.add(new, now);
+                results.far_since_cut.add(new_results, now);
             }
-            results.far_latest.add(new, now);
+            results.far_latest.add(new_results, now);
             if results.far_latest.tally.calls - results.far_latest.tally.failed >= 3.0 {
-                self.least_lateness = self.least_lateness.min(results.far_latest.tally.lateness());
+                self.least_lateness = self.least_lateness.min(results.far_latest.tally.mean_late_cost());
             }
             self.results.late_since = self.is_late().then(|| self.results.late_since.unwrap_or(now));
         }
@@ -205,7 +205,7 @@ impl Shift {
     fn evaluate_trial(&mut self, first_share: f64, now: f64) {
         let near = self.results.trial.0;
         let far = self.results.trial.1.with_refusals_beyond(&near);
-        let is_better = far.mean() < BETTER_COST_RATIO * near.mean();
+        let is_better = far.mean_cost() < BETTER_COST_RATIO * near.mean_cost();
         let certainty = if is_better && far.calls >= 3.0 { near.z_score_above(&far) } else { 0.0 };
         // If the degraded cluster fails every call, failing over cannot make things worse, so skip the gradual ramp-up.
         let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad_calls() == 0.0 && self.has_room(now);
@@ -218,30 +218,30 @@ impl Shift {
             && far.cost >= 1.25 * BAD_CALLS_MIN * near.cost_of_bad()
             && (near.bad_calls() >= 2.0 * BAD_CALLS_MIN
                 || far.z_score_above(&near) >= Z_SCORE_PROVEN && near.calls >= BAD_CALLS_MIN);
-        let is_well = near.total() >= TRIAL_CALLS_MAX / 2.0 && near.mean() < TOLERATED_COST;
+        let is_well = near.total() >= TRIAL_CALLS_MAX / 2.0 && near.mean_cost() < TOLERATED_COST;
         let is_exhausted = is_well || far.total() >= TRIAL_CALLS_MAX;
         if self.is_queueing() {
             self.cut_at = now;
-            self.rest(true, now);
+            self.begin_cooldown(true, now);
         } else if certainty >= Z_SCORE_PROVEN && near.bad_calls() >= BAD_CALLS_MIN {
             (self.phase, self.results.stepped_at, self.results.bad_at) = (ShiftPhase::Moving, now, now);
             self.share = if fails_all { 1.0 - KEPT_SHARE_IF_FAILING } else { self.share.max(first_share) };
         } else if is_no_better || now > self.since + if is_exhausted { TRIAL_SECS_MIN } else { TRIAL_SECS_MAX } {
-            self.rest(is_no_better || !is_well, now);
+            self.begin_cooldown(is_no_better || !is_well, now);
         } else {
             self.share = match () {
                 () if fails_all && far.calls > 0.0 => 1.0 - KEPT_SHARE_IF_FAILING,
                 () if fails_all => 4.0 * TRIAL_SHARE,
                 () if is_unrivalled && !is_exhausted => 3.0 * first_share,
                 () if is_exhausted => TRIAL_SHARE_MIN,
-                () if certainty >= 1.0 && far.mean() < near.mean() / 4.0 => 2.0 * first_share,
+                () if certainty >= 1.0 && far.mean_cost() < near.mean_cost() / 4.0 => 2.0 * first_share,
                 () if far.cost >= 3.0 * near.cost_of_bad() => first_share.min(TRIAL_SHARE / 3.0),
                 () => first_share,
             };
         }
     }
 
-    fn rest(&mut self, should_back_off: bool, now: f64) {
+    fn begin_cooldown(&mut self, should_back_off: bool, now: f64) {
         self.rest_secs = if should_back_off {
             (2.0 * self.rest_secs).clamp(TRIAL_BACKOFF_SECS, TRIAL_BACKOFF_SECS_MAX)
         } else {
@@ -254,9 +254,9 @@ impl Shift {
         if self.share <= TRIAL_SHARE_MIN {
             // The share cannot be cut further, so stop the failover. A later trial shows whether so few calls really
             // overloaded the target.
-            return self.rest(true, now);
+            return self.begin_cooldown(true, now);
         }
-        let rise = (self.results.far_latest.tally.lateness() - self.least_lateness).max(0.0);
+        let rise = (self.results.far_latest.tally.mean_late_cost() - self.least_lateness).max(0.0);
         self.share = (self.share * (0.5 - rise)).max(TRIAL_SHARE_MIN);
         self.cut_at = now;
         (self.results.far_since_cut, self.results.far_latest, self.results.late_since) = Default::default();
@@ -279,12 +279,13 @@ impl Shift {
         };
         // The cost threshold between two hypotheses: the cluster is still degraded, or it is now as good as the
         // failover target.
-        let between = far.mean() + ((near.mean() - far.mean()) / 2.0).max(2.0 * TOLERATED_COST);
+        let between = far.mean_cost() + ((near.mean_cost() - far.mean_cost()) / 2.0).max(2.0 * TOLERATED_COST);
         // Give good results less weight at low call rates: such callers pool their results, so one lucky streak would
         // make them all fail back.
         let is_rare = elapsed > 3.0 * STEP_SECS;
-        let counted_secs = if is_rare && step.mean() < between { STEP_SECS / 3.0 } else { elapsed };
-        let evidence = EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE_MAX * counted_secs) * (between - step.mean());
+        let counted_secs = if is_rare && step.mean_cost() < between { STEP_SECS / 3.0 } else { elapsed };
+        let evidence =
+            EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE_MAX * counted_secs) * (between - step.mean_cost());
         let is_worse = near.z_score_above(&far) >= Z_SCORE_LIKELY || step.z_score_above(&far) >= Z_SCORE_PROVEN;
         let wanted = if is_worse { kept * evidence.exp() + FAILBACK_RATE_NO_RESULTS * elapsed } else { 1.0 };
         if wanted < kept {
@@ -297,12 +298,12 @@ impl Shift {
         // recovery then needs more samples.
         let kept_min = KEPT_SHARE_IF_SLOW
             + (KEPT_SHARE_IF_FAILING - KEPT_SHARE_IF_SLOW) * near.per_call(near.failed)
-            + far.variance() / 4.0;
+            + far.cost_variance() / 4.0;
         let doublings = STEP_SECS * ((now - self.cut_at) / GROWTH_RECOVERY_SECS).min(1.0);
         let most = (self.share * doublings.exp2()).min(1.0 - kept_min);
         self.share = (1.0 - wanted).max(self.share - speed * elapsed).min(most);
         if self.share <= 0.0 {
-            self.rest(far.mean() > TOLERATED_COST, now);
+            self.begin_cooldown(far.mean_cost() > TOLERATED_COST, now);
         }
     }
 
@@ -311,7 +312,7 @@ impl Shift {
         let (last, near) = (self.results.far_latest.tally, self.results.near.tally);
         // The higher the degraded cluster's failure rate, the more latency is tolerated at the failover target.
         let tolerated = TOLERATED_COST + 0.2 * near.per_call(near.failed).powi(4);
-        last.late >= (0.7 * last.calls).max(3.0) && last.lateness() > 2.0 * self.least_lateness + tolerated
+        last.late >= (0.7 * last.calls).max(3.0) && last.mean_late_cost() > 2.0 * self.least_lateness + tolerated
     }
 
     /// Whether the failover target's responses have been late for [`QUEUEING_SECS`]. A pause, as for garbage
@@ -327,8 +328,8 @@ impl Shift {
         let [before, lately] = [trial.1, far_since_cut.tally].map(|far| far.with_refusals_beyond(&near.tally));
         // Recheck that the failover target is better, because the trial may have succeeded by chance. The threshold has
         // a lower bound, so that failback stays gradual when the original cluster recovers.
-        let has_lost_gain =
-            lately.calls >= 20.0 && lately.mean() > (BETTER_COST_RATIO * near.tally.mean()).max(trial.0.mean() / 4.0);
+        let has_lost_gain = lately.calls >= 20.0
+            && lately.mean_cost() > (BETTER_COST_RATIO * near.tally.mean_cost()).max(trial.0.mean_cost() / 4.0);
         let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { Z_SCORE_PROVEN };
         lately.bad_calls() >= BAD_CALLS_MIN && (has_lost_gain || lately.z_score_above(&before) >= enough)
     }

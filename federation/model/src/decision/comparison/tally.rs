@@ -70,9 +70,9 @@ impl Tally {
     }
 
     /// Returns the tally of one call. `limit` is the latency in seconds above which the call is late, if known.
-    pub(super) fn of(outcome: CallOutcome, limit: Option<f64>) -> Self {
+    pub(super) fn from_outcome(outcome: CallOutcome, latency_limit: Option<f64>) -> Self {
         let one = Self { calls: 1.0, ..Self::default() };
-        match (outcome, limit) {
+        match (outcome, latency_limit) {
             (CallOutcome::Answered(Some(seconds)) | CallOutcome::Abandoned(seconds), Some(limit))
                 if seconds > limit =>
             {
@@ -113,12 +113,12 @@ impl Tally {
         if self.calls > 0.0 { sum / self.calls } else { 0.0 }
     }
 
-    pub(super) fn mean(&self) -> f64 {
+    pub(super) fn mean_cost(&self) -> f64 {
         self.per_call(self.cost)
     }
 
-    pub(super) fn variance(&self) -> f64 {
-        (self.per_call(self.squares) - self.mean().powi(2)).max(0.0)
+    pub(super) fn cost_variance(&self) -> f64 {
+        (self.per_call(self.squares) - self.mean_cost().powi(2)).max(0.0)
     }
 
     /// Returns the typical cost of a failed or slow call; 1 if there was none.
@@ -127,7 +127,7 @@ impl Tally {
     }
 
     /// Returns the part of the mean cost that is due to slow responses rather than failures.
-    pub(super) fn lateness(&self) -> f64 {
+    pub(super) fn mean_late_cost(&self) -> f64 {
         self.per_call(self.cost - self.failed).max(0.0)
     }
 
@@ -137,7 +137,7 @@ impl Tally {
     }
 
     /// Whether the mean cost is three standard errors above `mean`, with at least three failed or slow calls.
-    pub(super) fn exceeds(&self, mean: f64) -> bool {
+    pub(super) fn significantly_exceeds(&self, mean: f64) -> bool {
         let expected = mean * self.calls;
         self.bad_calls() >= 3.0 && self.cost > expected + 3.0 * (expected * self.cost_of_bad()).sqrt()
     }
@@ -145,12 +145,12 @@ impl Tally {
     /// Returns the number of standard errors by which the mean cost exceeds that of `other` (a two-sample z-test with
     /// pooled variance). Returns 0 if the difference is within the tolerance.
     pub(super) fn z_score_above(&self, other: &Self) -> f64 {
-        let (mut both, difference) = (*self, self.mean() - other.mean());
+        let (mut both, difference) = (*self, self.mean_cost() - other.mean_cost());
         both += other;
         if difference < TOLERATED_COST || other.calls <= 0.0 {
             return 0.0;
         }
-        let variance = both.variance().max(f64::EPSILON);
+        let variance = both.cost_variance().max(f64::EPSILON);
         difference / (variance * (self.calls.recip() + other.calls.recip())).sqrt()
     }
 
@@ -159,8 +159,8 @@ impl Tally {
     /// refusals are tolerated.
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
         let expected = self.total() * (other.refused + 1.0) / (other.total() - other.failed + 1.0);
-        let mut all =
-            Self::of(CallOutcome::Failed, None).scaled((self.refused - expected - 2.0 * expected.sqrt()).max(0.0));
+        let mut all = Self::from_outcome(CallOutcome::Failed, None)
+            .scaled((self.refused - expected - 2.0 * expected.sqrt()).max(0.0));
         all += self;
         all
     }
@@ -213,7 +213,7 @@ impl LatencyBaselines {
 
     /// Updates the baseline with a response's latency. An established baseline changes only if `is_healthy`, so that it
     /// does not adapt to a fault.
-    pub(super) fn learn(&mut self, kind: u8, seconds: f64, is_healthy: bool, now: f64) {
+    pub(super) fn record_latency(&mut self, kind: u8, seconds: f64, is_healthy: bool, now: f64) {
         let (seconds, is_late) = (seconds.max(0.001), self.limit(kind).is_some_and(|limit| seconds > limit));
         let Some(usual) = self.0.iter_mut().find(|usual| usual.kind == kind) else {
             return self.0.push(LatencyBaseline { kind, answers: 1, seconds, first_at: now, updated_at: now });

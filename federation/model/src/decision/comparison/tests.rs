@@ -75,7 +75,9 @@ fn single_burst_of_failures_starts_no_trial() {
 fn pooled_failures_are_ignored_while_own_calls_succeed() {
     let mut caller = Caller::new();
     for _ in 0..10 {
-        caller.comparison.add_pooled(&[(None, Tally::of(CallOutcome::Failed, None).scaled(1_000.0))], caller.now);
+        caller
+            .comparison
+            .add_pooled_results(&[(None, Tally::from_outcome(CallOutcome::Failed, None).scaled(1_000.0))], caller.now);
         assert_eq!(caller.run(1, [GOOD; 3]), [100, 0, 0]);
     }
 }

@@ -65,7 +65,7 @@ impl World {
     }
 
     fn paths(&self, last: Option<&Paths>) -> Paths {
-        self.read(|seen| seen.choose(|_| last)[&TARGET].clone())
+        self.read(|seen| seen.choose_paths(|_| last)[&TARGET].clone())
     }
 
     fn targets(&self, sidecars: SidecarPath, controls: &[(NodeId, SocketAddr)]) -> DialTargets {
@@ -153,7 +153,7 @@ fn gateway_attaches_only_if_a_live_peer_cannot_dial_it() {
 fn a_gateway_that_does_not_relay_reports_no_attachment() {
     let mut world = unreachable_target();
     world.set_report(TARGET, 0, ReachabilityReport::default()).attached.insert(TARGET);
-    let links = |relays| world.read(|seen| seen.links(relays, |_| true, &ReachabilityReport::default()));
+    let links = |relays| world.read(|seen| seen.reachability_report(relays, |_| true, &ReachabilityReport::default()));
     assert_eq!(
         (links(true).relay_round_trip(TARGET), links(false).relay_round_trip(TARGET)),
         (Some(Duration::ZERO), None)

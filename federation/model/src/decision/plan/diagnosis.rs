@@ -9,11 +9,15 @@ use crate::view::{Extent, Service};
 
 /// Says which rule divides the calls for `port` among clusters. `own` is the calling cluster.
 #[must_use]
-pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String {
+pub fn deciding_rule(service: &Service, port: u16, local_cluster: &ClusterName) -> String {
     let steering = service.steering();
     let standings = || {
         let others = steering.into_iter().flat_map(|steering| &steering.others);
-        steering.and_then(|steering| steering.own.as_ref()).map(|standing| (own, standing)).into_iter().chain(others)
+        steering
+            .and_then(|steering| steering.own.as_ref())
+            .map(|standing| (local_cluster, standing))
+            .into_iter()
+            .chain(others)
     };
     let claims = standings().filter_map(|(cluster, standing)| Some(format!("{cluster} {}", standing.claim?)));
     let claims = claims.collect::<Vec<_>>().join(", ");
@@ -22,7 +26,7 @@ pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String 
         Some(region) => format!("the nearest healthy instances first, then {region}, as a DestinationRule says"),
         None if claims.is_empty() => "the nearest healthy instances first".to_owned(),
         None if steering.is_some_and(|steering| steering.prefers_local) => format!(
-            "the instances of {own} first, because its export states no share or priority and no export rule names the others; \
+            "the instances of {local_cluster} first, because its export states no share or priority and no export rule names the others; \
              then the exports ({claims})"
         ),
         None => format!("the exports ({claims})"),
@@ -38,12 +42,13 @@ pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String 
 /// Returns the clusters that get calls for `port` from the cluster `own`, with their shares in per mille. Ejections are
 /// ignored.
 #[must_use]
-pub fn cluster_shares(service: &Service, port: u16, own: &ClusterName) -> BTreeMap<ClusterName, u32> {
+pub fn cluster_shares(service: &Service, port: u16, local_cluster: &ClusterName) -> BTreeMap<ClusterName, u32> {
     let mut shares = BTreeMap::new();
     for level in plan(service, port, None, |_| true).levels.iter().filter(|level| level.share > 0) {
         let mut weights: BTreeMap<&ClusterName, u64> = BTreeMap::new();
         for destination in &level.destinations {
-            *weights.entry(destination.cluster().unwrap_or(own)).or_default() += u64::from(destination.weight());
+            *weights.entry(destination.cluster().unwrap_or(local_cluster)).or_default() +=
+                u64::from(destination.weight());
         }
         let all: u64 = weights.values().sum();
         for (cluster, weight) in weights {

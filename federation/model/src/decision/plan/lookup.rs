@@ -24,7 +24,7 @@ pub enum Lookup {
 }
 
 impl Lookup {
-    fn port_of(service: Arc<Service>, port: u16) -> Self {
+    fn for_service_port(service: Arc<Service>, port: u16) -> Self {
         match service.port_for_caller(port) {
             Some(found) => Self::Service(service, found),
             None => Self::NoSuchPort(service),
@@ -81,7 +81,7 @@ impl View {
         let found = self.find_service(name, port);
         let (Lookup::Service(service, _) | Lookup::NoSuchPort(service)) = found else { return found };
         let Some(named) = service.named_cluster(cluster.as_str()) else { return Lookup::NotFound };
-        Lookup::port_of(service.for_extent(named.extent()), port).require_exported_port()
+        Lookup::for_service_port(service.for_extent(named.extent()), port).require_exported_port()
     }
 
     /// Returns the service narrowed to one instance. `port` is the instance's own port, as for clients that connect to
@@ -98,7 +98,7 @@ impl View {
         let Some(instance) = instance else { return Lookup::NotFound };
         let there = service.for_extent(Extent::Instance(instance.address));
         match instance.service_port(port) {
-            Some(port) => Lookup::port_of(there, port),
+            Some(port) => Lookup::for_service_port(there, port),
             None => Lookup::NoSuchPort(there),
         }
     }
@@ -108,7 +108,7 @@ impl View {
     pub fn find_remote_instance(&self, name: &ServiceName, address: SocketAddr) -> Lookup {
         let found = self.services.get(name).and_then(|service| {
             let (_, instance) = service.remote_instance_at(address.ip(), &self.site.cluster)?;
-            Some(Lookup::port_of(service.clone(), instance.service_port(address.port())?))
+            Some(Lookup::for_service_port(service.clone(), instance.service_port(address.port())?))
         });
         found.unwrap_or(Lookup::NotFound)
     }
@@ -117,7 +117,7 @@ impl View {
     #[must_use]
     pub fn find_service(&self, name: &ServiceName, port: u16) -> Lookup {
         match self.services.get(name) {
-            Some(service) => Lookup::port_of(service.clone(), port),
+            Some(service) => Lookup::for_service_port(service.clone(), port),
             None => match &self.coverage {
                 Coverage::Partial { absent, .. } if !absent.contains(name) => {
                     Lookup::NotRequested(LookupKey::Service(name.clone()))

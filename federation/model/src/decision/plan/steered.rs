@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CandidatePool, PlanCandidate, Priority, WHOLE, scale};
+use super::{CandidatePool, PlanCandidate, Priority, WHOLE, scale_shares};
 use crate::name::ClusterName;
 use crate::service::TrafficClaim;
 use crate::view::{ClusterSteering, Steering};
@@ -24,14 +24,14 @@ struct SteeredSplit<'a> {
 }
 
 /// Returns the priority levels that receive traffic, followed by the standby clusters' levels in rank order.
-pub(super) fn levels(
+pub(super) fn priority_levels(
     pool: &CandidatePool<'_>,
     steering: &Steering,
     localities: &[u32],
     uses_export_steering: bool,
 ) -> Vec<Priority> {
     let is_listed = |candidate: &PlanCandidate| localities[candidate.share] > 0;
-    let serving = pool.serving().filter(|candidate| is_listed(candidate)).map(|candidate| {
+    let serving = pool.serving_candidates().filter(|candidate| is_listed(candidate)).map(|candidate| {
         let exporter = candidate.destination.cluster();
         let ClusterSteering { claim, evacuated_permille } = steering.for_cluster(exporter);
         (exporter, ClusterSteering { claim: claim.filter(|_| uses_export_steering), evacuated_permille })
@@ -49,13 +49,13 @@ pub(super) fn levels(
         levels.extend(division.distribute_slice(to - from, to));
         from = to;
     }
-    deduct_local(&mut levels, steering.bypass_permille);
+    deduct_local_share(&mut levels, steering.bypass_permille);
     let is_served = |exporter: Exporter<'_>| {
         levels.iter().flat_map(|level| &level.destinations).any(|destination| destination.cluster() == exporter)
     };
     let mut standby: BTreeMap<_, BTreeSet<Exporter<'_>>> = BTreeMap::new();
     for (exporter, standing) in division.serving.iter().filter(|(exporter, _)| !is_served(**exporter)) {
-        standby.entry(rank(standing, WHOLE)).or_default().insert(*exporter);
+        standby.entry(cluster_sort_key(standing, WHOLE)).or_default().insert(*exporter);
     }
     for exporters in standby.values() {
         pool.fill_levels(&mut levels, 0, |one| is_listed(one) && exporters.contains(&one.destination.cluster()));
@@ -64,8 +64,8 @@ pub(super) fn levels(
 }
 
 /// Returns a cluster's sort key, lowest first. Clusters that are evacuated by at least `bound` per mille rank last.
-fn rank(standing: &ClusterSteering, bound: u32) -> (bool, u16) {
-    (standing.evacuated_permille >= bound, TrafficClaim::rank(standing.claim))
+fn cluster_sort_key(cluster_steering: &ClusterSteering, bound: u32) -> (bool, u16) {
+    (cluster_steering.evacuated_permille >= bound, TrafficClaim::rank(cluster_steering.claim))
 }
 
 impl<'a> SteeredSplit<'a> {
@@ -79,14 +79,14 @@ impl<'a> SteeredSplit<'a> {
             !is_own_first || (exporter.is_some() && standing.evacuated_permille < bound)
         };
         let eligible = || self.serving.iter().filter(is_eligible);
-        let first = eligible().map(|(_, standing)| rank(standing, bound)).min();
-        let members = eligible().filter(|(_, standing)| Some(rank(standing, bound)) == first);
+        let first = eligible().map(|(_, standing)| cluster_sort_key(standing, bound)).min();
+        let members = eligible().filter(|(_, standing)| Some(cluster_sort_key(standing, bound)) == first);
         let mut others =
             self.distribute_by_shares(&members.map(|(exporter, standing)| (*exporter, standing.claim)).collect());
         let rest = self.pool.fill_levels(&mut levels, whole, |one| is_own_first && one.destination.cluster().is_none());
-        scale(&mut others, rest);
+        scale_shares(&mut others, rest);
         levels.append(&mut others);
-        scale(&mut levels, whole);
+        scale_shares(&mut levels, whole);
         levels
     }
 
@@ -101,7 +101,7 @@ impl<'a> SteeredSplit<'a> {
         let shares: BTreeMap<Exporter<'_>, u32> = stated.collect();
         let is_member = |candidate: &PlanCandidate| members.contains_key(&candidate.destination.cluster());
         if shares.is_empty() {
-            return self.pool.divide(self.localities, |one| is_member(one).then_some(one.share)).0;
+            return self.pool.divide_into_levels(self.localities, |one| is_member(one).then_some(one.share)).0;
         }
         let (mut sound, mut others, mut rest) = (Vec::new(), Vec::new(), WHOLE.saturating_sub(shares.values().sum()));
         for (exporter, share) in &shares {
@@ -113,21 +113,21 @@ impl<'a> SteeredSplit<'a> {
         let states_none = |one: &PlanCandidate| is_member(one) && !shares.contains_key(&one.destination.cluster());
         let remainder = if rest > 0 { self.pool.fill_levels(&mut others, rest, states_none) } else { 0 };
         let served: u32 = sound.iter().map(|level| level.share).sum();
-        scale(&mut sound, served + remainder);
+        scale_shares(&mut sound, served + remainder);
         sound.append(&mut others);
-        scale(&mut sound, WHOLE);
+        scale_shares(&mut sound, WHOLE);
         sound
     }
 }
 
 /// Subtracts `bypassing`, the per mille of requests that reach local instances directly, from the local levels' share.
-fn deduct_local(levels: &mut [Priority], mut bypassing: u32) {
+fn deduct_local_share(levels: &mut [Priority], mut bypassing: u32) {
     let is_local = |level: &&mut Priority| level.destinations.iter().all(|one| one.cluster().is_none());
     for level in levels.iter_mut().filter(is_local) {
         let deducted = level.share.min(bypassing);
         (level.share, bypassing) = (level.share - deducted, bypassing - deducted);
     }
-    scale(levels, WHOLE);
+    scale_shares(levels, WHOLE);
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ impl World {
         let show = |(id, watch): (NodeId, WatchTerms)| {
             format!("{id}{}{}", "*".repeat(watch.is_first_hub.into()), "!".repeat(watch.is_fast.into()))
         };
-        situation.watches().into_iter().map(show).collect::<Vec<_>>().join(" ")
+        situation.choose_watches().into_iter().map(show).collect::<Vec<_>>().join(" ")
     }
 }
 

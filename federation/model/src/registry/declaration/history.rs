@@ -51,7 +51,7 @@ impl DeclarationHistory {
     pub fn updated_from(&self, registry: &Registry) -> Option<Self> {
         let before = if let DeclarationState::Applied(_, since) = self.fate { Some(since) } else { None };
         let fate = if registry.declaration()? == self.configured.as_ref()? {
-            let since = last_declared(registry).map(|record| record.at).or(before);
+            let since = last_declaration_record(registry).map(|record| record.at).or(before);
             DeclarationState::Applied(registry.lineage().copied(), since.unwrap_or_default())
         } else if before.is_some() && !self.was_rolled_back_in(registry) {
             DeclarationState::Replaced
@@ -65,7 +65,7 @@ impl DeclarationHistory {
     /// of a rollback, because old records are dropped.
     fn was_rolled_back_in(&self, registry: &Registry) -> bool {
         matches!(self.fate, DeclarationState::Applied(lineage, since)
-            if lineage != registry.lineage().copied() && last_declared(registry).is_some_and(|record| record.at < since))
+            if lineage != registry.lineage().copied() && last_declaration_record(registry).is_some_and(|record| record.at < since))
     }
 
     /// Whether gateway `own` has to apply its declaration to `registry`, which must be up to date.
@@ -86,14 +86,14 @@ impl DeclarationHistory {
             DeclarationState::Brought => {
                 let is_oldest = registry.nodes().range(..own).all(|(_, older)| older.cluster != node.cluster);
                 is_oldest
-                    && last_declared(registry).is_some_and(|last| last.origin == node.cluster)
+                    && last_declaration_record(registry).is_some_and(|last| last.origin == node.cluster)
                     && !revives_credential(configured, registry)
             }
         }
     }
 }
 
-fn last_declared(registry: &Registry) -> Option<&AuditRecord> {
+fn last_declaration_record(registry: &Registry) -> Option<&AuditRecord> {
     registry.audit().iter().rfind(|record| record.event == AuditEvent::Declared)
 }
 

@@ -32,7 +32,9 @@ pub enum RejoinMode {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeConflict {
     /// No recorded takeover links the two registries.
-    #[error("the registries cannot be merged, because no takeover links them: stop the gateway, and run `isthmus registry discard`")]
+    #[error(
+        "the registries cannot be merged, because no takeover links them: stop the gateway, and run `isthmus registry discard`"
+    )]
     Unrelated,
     /// The gateway is not in the new registry, and cannot be carried over.
     #[error("the gateway is not a member of the other registry: let it join again, with an empty data directory")]
@@ -83,13 +85,14 @@ impl Registry {
         let all = if is_parent && report.revision <= fork.merged { Vec::new() } else { sides.differences() };
         let is_trusted = sides.is_trusted(cluster);
         let taker = self.forks().last().map_or(host, |last| &last.signed.takeover.cluster);
-        let (against, all): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|change| sides.restricts(change, taker) || sides.restricts(change, host));
+        let (against, all): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|change| sides.revokes_right_of(change, taker) || sides.revokes_right_of(change, host));
         let (mut changes, dropped): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|change| is_trusted || sides.affects_only(change, cluster));
         let is_carried = changes.iter().any(|change| matches!(change, CarriedChange::Gateway(id, ..) if *id == node));
         let record = report.nodes.get(&node).filter(|record| record.cluster == *cluster);
-        if !record.is_some_and(|record| is_carried || sides.same_gateway(node, record).is_some()) {
+        if !record.is_some_and(|record| is_carried || sides.find_same_gateway(node, record).is_some()) {
             return Err(MergeConflict::NotMember);
         }
         let lost = dropped.iter().filter(|change| sides.must_be_carried(change)).count();
@@ -177,7 +180,7 @@ impl MergeInputs<'_> {
     }
 
     /// Whether `change` revokes a right of `cluster`, or is part of fencing that cluster.
-    fn restricts(&self, change: &CarriedChange, cluster: &ClusterName) -> bool {
+    fn revokes_right_of(&self, change: &CarriedChange, cluster: &ClusterName) -> bool {
         match change {
             CarriedChange::Fence(one, _)
             | CarriedChange::Leave(one)
@@ -222,7 +225,7 @@ impl MergeInputs<'_> {
 
     /// Returns the new registry's record for `id`, if it is the same gateway as `theirs`. After two takeovers, the id
     /// may belong to different gateways.
-    fn same_gateway(&self, id: NodeId, theirs: &NodeRecord) -> Option<&NodeRecord> {
+    fn find_same_gateway(&self, id: NodeId, theirs: &NodeRecord) -> Option<&NodeRecord> {
         self.ours.nodes.get(&id).filter(|ours| ours.has_name_of(theirs) && ours.sealing_key == theirs.sealing_key)
     }
 
@@ -281,7 +284,7 @@ impl MergeInputs<'_> {
             (is_dismissed && self.ours.is_administrator(cluster)).then(|| CarriedChange::Dismissal(cluster.clone()));
         let (was, present) = (before.roles.get(cluster).copied(), self.ours.role_of(cluster));
         let role = match after.roles.get(cluster).copied().filter(|role| Some(*role) != was) {
-            Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_key(),
+            Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_root_key(),
             Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present.may_vote() => lesser,
             Some(ClusterRole::Untrusted) => ClusterRole::Untrusted,
             _ => present,
@@ -333,10 +336,10 @@ impl MergeInputs<'_> {
                 && certificates.gateway.0.len().max(certificates.intermediate.0.len()) <= DER_LEN_MAX
         };
         let new = node.issued.iter().take(ISSUED_MAX).filter(is_new);
-        if self.same_gateway(id, node).is_some() {
+        if self.find_same_gateway(id, node).is_some() {
             return new.map(|issued| CarriedChange::Renewal(id, issued.clone())).collect();
         }
-        if self.may_stay(id, node) {
+        if self.may_remain_member(id, node) {
             let role = self.theirs.rights.roles.get(&node.cluster).copied().unwrap_or(ClusterRole::Guest);
             let terms = self.theirs.rights.terms.as_ref().and_then(|all| all.get(&node.cluster));
             let terms = terms
@@ -353,7 +356,7 @@ impl MergeInputs<'_> {
 
     /// Whether a gateway that joined the replaced registry becomes a member of the new registry. Its id and names must
     /// not conflict with the new registry, and the takeover must not have revoked its token.
-    fn may_stay(&self, id: NodeId, node: &NodeRecord) -> bool {
+    fn may_remain_member(&self, id: NodeId, node: &NodeRecord) -> bool {
         let (ours, skipped, cluster) = (self.ours, self.skipped_ids(), &node.cluster);
         let mut siblings = ours.nodes.iter().filter(|(_, known)| known.cluster == *cluster);
         let is_name_free = if self.is_member_since_takeover(cluster) {

@@ -176,6 +176,7 @@ fn restricted_export_cannot_substitute_for_unrestricted_export() {
     let settings = ServiceSettings { export_to: Some(Default::default()), ..Default::default() };
     fed.changes("us-east", set("shop/web", export([80])));
     fed.changes("us-west", set("shop/web", Export { settings: Some(settings.into()), ..export([80]) }));
-    let count = |name| fed.registry.substitutes(&cluster(name), &service("shop/web"), &fed.registry.clusters()).len();
+    let count =
+        |name| fed.registry.substitute_exporters(&cluster(name), &service("shop/web"), &fed.registry.clusters()).len();
     assert_eq!(["us-east", "us-west"].map(count), [1, 2]);
 }

@@ -98,8 +98,16 @@ fn other_cluster_cases() -> Vec<Row> {
         proposes("skip", skip_guest(5), NONE),
         proposes("abort", Command::AbortRotation, NONE),
         ("vote", MemberAction::Satisfies(|registry, own| registry.role_of(own).may_vote()), "kvw"),
-        ("take over", MemberAction::Satisfies(|registry, _| registry.takeover_by(3, Digest([1; 32])).is_ok()), "k"),
-        ("be a newcomer's contact", MemberAction::Satisfies(|registry, _| registry.seeds(1).contains_key(&3)), TRUSTED),
+        (
+            "take over",
+            MemberAction::Satisfies(|registry, _| registry.prepare_takeover(3, Digest([1; 32])).is_ok()),
+            "k",
+        ),
+        (
+            "be a newcomer's contact",
+            MemberAction::Satisfies(|registry, _| registry.seed_contacts(1).contains_key(&3)),
+            TRUSTED,
+        ),
         (
             "relay, and report on gateways",
             MemberAction::Satisfies(|registry, own| !registry.is_untrusted(own)),
@@ -252,11 +260,14 @@ fn is_allowed(mut fed: Federated, deed: &MemberAction) -> bool {
                 settings: Some(ServiceSettings { export_to, ..Default::default() }.into()),
                 ..Default::default()
             };
-            fed.changes("us-east", set("shop/reviews", local.export()));
+            fed.changes("us-east", set("shop/reviews", local.to_export()));
             let catalog = LocalCatalog { services: OrdMap::unit(name.clone(), local), ..LocalCatalog::default() };
             let is_admitted = may_call(&view(&fed.registry, "us-east", catalog), &id, &name).is_ok();
             let has_name = view(&fed.registry, "m", LocalCatalog::default()).services.contains_key(&name);
-            assert_eq!([has_name, fed.registry.exports_to(&cluster("m")).contains_key(&name)], [is_admitted; 2]);
+            assert_eq!(
+                [has_name, fed.registry.exports_visible_to(&cluster("m")).contains_key(&name)],
+                [is_admitted; 2]
+            );
             is_admitted
         }
         MemberAction::PassesPolicy(action, fields) => {

@@ -39,7 +39,7 @@ fn rule(scope: &str, names: &[&str]) -> Command {
 impl Federated {
     pub(super) fn taken_over(&mut self, node: u8) -> Self {
         self.now += 10;
-        let takeover = self.registry.takeover_by(node.into(), Digest([node; 32])).expect("a keeper");
+        let takeover = self.registry.prepare_takeover(node.into(), Digest([node; 32])).expect("a keeper");
         let signed = SignedTakeover { takeover, key: Blob::default(), signature: Blob::default() };
         let registry = self.registry.clone().into_taken_over(signed, UnixMillis(self.now));
         Self { registry: registry.expect("taken over"), now: self.now + 100 }
@@ -55,7 +55,7 @@ impl Federated {
         let changes = self.registry.plan_rejoin(
             &cluster("us-west"),
             (&cluster(name), node),
-            &old.registry.report(old.registry.revision()),
+            &old.registry.merge_report(old.registry.revision()),
             mode,
         )?;
         self.changes("us-west", Command::Merge { changes });
@@ -75,7 +75,7 @@ impl Federated {
 #[test]
 fn takeover_is_accepted_only_from_a_keeper_in_the_local_registry() {
     let mut old = four_clusters();
-    assert_eq!(old.registry.takeover_by(4, Digest([4; 32])), Err(Refusal::NotKeeper { origin: cluster("shop") }));
+    assert_eq!(old.registry.prepare_takeover(4, Digest([4; 32])), Err(Refusal::NotKeeper { origin: cluster("shop") }));
     let mut new = old.taken_over(2);
     assert!(new.registry.is_administrator(&cluster("us-west")) && new.registry.epoch() > old.registry.epoch());
     assert_eq!(old.check_takeovers(&new), Ok(cluster("us-west")));
@@ -242,7 +242,7 @@ fn fence_is_merged_even_after_a_report_with_uncommitted_entries() {
     let mut old = four_clusters();
     let (mut new, mut deposed) = (old.taken_over(2), old.clone());
     ["shop/a", "shop/b"].into_iter().for_each(|name| deposed.changes("eu", set(name, export([80]))));
-    let report = deposed.registry.report(old.registry.revision());
+    let report = deposed.registry.merge_report(old.registry.revision());
     let changes = new.registry.plan_rejoin(&cluster("us-west"), (&cluster("eu"), 3), &report, RejoinMode::Automatic);
     new.changes("us-west", Command::Merge { changes: changes.expect("no conflict") });
     old.changes("us-east", fence("shop"));

@@ -24,10 +24,10 @@ fn conflict_name(number: VipNumber) -> ServiceName {
 impl VipTable {
     /// Reserves the next VIP numbers, because a lost registry may already have assigned them. Only half of the range's
     /// remaining numbers are reserved, so that new services still get an address.
-    pub(crate) fn reserve_next(&mut self) {
+    pub(crate) fn reserve_next_numbers(&mut self) {
         let starts: BTreeSet<u32> = self.held.values().map(ClusterVips::lowest_number).chain([1]).collect();
         for least in starts {
-            let first_new = least.max(self.highest() + 1);
+            let first_new = least.max(self.highest_number() + 1);
             let end = (first_new + 1).next_power_of_two().max(RANGES[0]);
             let freed = self.free.range(VipNumber(least)..).copied();
             let next = freed.chain((first_new..=VIP_COUNT_MAX).map(VipNumber));
@@ -47,7 +47,7 @@ impl VipTable {
         self.get(&reservation_name(number)) == Some(number)
     }
 
-    /// Whether `number` is already assigned to `service` or blocked, so that [`adopt`](Self::adopt) would do nothing.
+    /// Whether `number` is already assigned to `service` or blocked, so that [`adopt_assignment`](Self::adopt_assignment) would do nothing.
     pub(crate) fn has_adopted(&self, service: &ServiceName, number: VipNumber) -> bool {
         self.get(service) == Some(number) || self.get(&conflict_name(number)).is_some()
     }
@@ -60,12 +60,12 @@ impl VipTable {
 
     /// Assigns `number` to `service`, or blocks it if `service` already has another number. If a different service has
     /// `number` in this table, neither keeps it, because clients may have resolved either service to that address.
-    pub(crate) fn adopt(&mut self, service: &ServiceName, number: VipNumber) {
+    pub(crate) fn adopt_assignment(&mut self, service: &ServiceName, number: VipNumber) {
         if self.has_adopted(service, number) || !(1..=VIP_COUNT_MAX).contains(&number.0) {
             return;
         }
         self.release(&reservation_name(number));
-        let is_free = self.free.contains(&number) || number.0 > self.highest();
+        let is_free = self.free.contains(&number) || number.0 > self.highest_number();
         let rival = if is_free { None } else { self.assigned.iter().find(|(_, known)| **known == number) };
         let Some(rival) = rival.map(|(rival, _)| rival.clone()) else {
             let owner = if self.get(service).is_none() { service.clone() } else { conflict_name(number) };

@@ -94,14 +94,14 @@ impl IngressAccount<'_> {
     /// Whether a principal pattern explicitly names this account, or its namespace if that is one of Istio's. Naming a
     /// Gateway's own namespace is not enough: a policy that allows a team's workloads would then allow the internet.
     fn is_named_by(&self, pattern: &Pattern) -> bool {
-        let path = path_of(pattern);
+        let path = principal_path(pattern);
         let has_namespace = INGRESS_NAMESPACES.contains(&self.namespace) && path.contains(self.namespace);
         pattern.matches(&self.principal) && (path.ends_with(&self.name) || has_namespace)
     }
 }
 
 /// Returns the path of a principal pattern. The trust domain is cut off, because it could contain any word.
-fn path_of(pattern: &Pattern) -> &str {
+fn principal_path(pattern: &Pattern) -> &str {
     let text = pattern.text();
     let Some(rest) = text.strip_prefix("spiffe://") else { return text };
     rest.find('/').map_or("", |start| rest[start..].trim_end_matches("{**}"))
@@ -117,7 +117,7 @@ pub(super) struct CallerNames<'a> {
 
 impl<'a> CallerNames<'a> {
     /// Returns `None` for an anonymous caller.
-    pub(super) fn of(identity: CallerIdentity<'a>) -> Option<Self> {
+    pub(super) fn from_identity(identity: CallerIdentity<'a>) -> Option<Self> {
         let (id, accounts) = match identity {
             CallerIdentity::Anonymous => return None,
             CallerIdentity::Workload(id) | CallerIdentity::Gateway(id) => (id, Vec::new()),
@@ -136,7 +136,7 @@ impl<'a> CallerNames<'a> {
         };
         if denies {
             let is_exempt = self.is_named(accounts, &principals.none_of, &namespaces.none_of);
-            return !is_exempt && self.compare(source, &self.accounts).is_included;
+            return !is_exempt && self.match_names(source, &self.accounts).is_included;
         }
         if !source.has_identity_condition() {
             return true;
@@ -144,13 +144,13 @@ impl<'a> CallerNames<'a> {
         // A gateway's client may be in any namespace.
         self.is_named(accounts, &principals.any_of, &namespaces.any_of)
             && (namespaces.is_any() || !accounts.is_empty())
-            && self.compare(source, accounts).is_match()
+            && self.match_names(source, accounts).is_match()
     }
 
     /// Whether a `DENY` rule matches a caller from an untrusted cluster. The rule's exclusions apply only if they name
     /// that cluster explicitly.
     pub(super) fn is_denied_as_untrusted(&self, source: &AuthzSource, trust: ClusterTrust) -> bool {
-        self.compare(source, &self.accounts).is_included
+        self.match_names(source, &self.accounts).is_included
             && !self.is_cluster_named(&source.principals.none_of, &source.clusters.none_of, trust)
     }
 
@@ -171,7 +171,7 @@ impl<'a> CallerNames<'a> {
 
     /// Whether the caller's own certificate matches `source`, regardless of the original client.
     pub(super) fn matches_certificate(&self, source: &AuthzSource) -> bool {
-        self.compare(source, &[]).is_match()
+        self.match_names(source, &[]).is_match()
     }
 
     /// Whether the workload matches `source`, and a principal there explicitly names its service account.
@@ -183,7 +183,7 @@ impl<'a> CallerNames<'a> {
 
     /// Whether any of the patterns explicitly names the gateway, or one of `accounts`.
     fn is_named(&self, accounts: &[IngressAccount<'_>], principals: &[Pattern], namespaces: &[Pattern]) -> bool {
-        let names_gateway = |one: &Pattern| path_of(one).contains("/gateway") && one.matches(&self.principal);
+        let names_gateway = |one: &Pattern| principal_path(one).contains("/gateway") && one.matches(&self.principal);
         let names_account = |one: &Pattern| accounts.iter().any(|account| account.is_named_by(one));
         principals.iter().any(|one| names_gateway(one) || names_account(one))
             || (!accounts.is_empty() && namespaces.iter().any(|one| INGRESS_NAMESPACES.contains(&one.text())))
@@ -191,14 +191,14 @@ impl<'a> CallerNames<'a> {
 
     /// Matches the principals, namespaces and clusters of a rule's `source` against the caller's certificate and
     /// `accounts`.
-    fn compare(&self, source: &AuthzSource, accounts: &[IngressAccount<'_>]) -> NameMatch {
+    fn match_names(&self, source: &AuthzSource, accounts: &[IngressAccount<'_>]) -> NameMatch {
         let own = self.id.as_workload().map(|workload| workload.namespace.as_str());
         let principals = accounts.iter().map(|account| account.principal.as_str()).chain([self.principal.as_str()]);
         let namespaces = accounts.iter().map(|account| account.namespace).chain(own);
         let all = [
-            NameMatch::of(&source.principals, principals),
-            NameMatch::of(&source.namespaces, namespaces),
-            NameMatch::of(&source.clusters, std::iter::once(self.id.trust_domain.cluster.as_str())),
+            NameMatch::from_patterns(&source.principals, principals),
+            NameMatch::from_patterns(&source.namespaces, namespaces),
+            NameMatch::from_patterns(&source.clusters, std::iter::once(self.id.trust_domain.cluster.as_str())),
         ];
         NameMatch {
             is_included: all.iter().all(|one| one.is_included),
@@ -226,7 +226,7 @@ struct NameMatch {
 }
 
 impl NameMatch {
-    fn of<'a>(wanted: &ValueMatch<Pattern>, names: impl Iterator<Item = &'a str> + Clone) -> Self {
+    fn from_patterns<'a>(wanted: &ValueMatch<Pattern>, names: impl Iterator<Item = &'a str> + Clone) -> Self {
         let is_among = |patterns: &[Pattern]| patterns.iter().any(|one| names.clone().any(|name| one.matches(name)));
         Self {
             is_included: wanted.any_of.is_empty() || is_among(&wanted.any_of),

@@ -108,7 +108,7 @@ impl Permitted {
 
     /// Returns the first dry run that would deny the request, or else the first `AUDIT` policy that matched.
     #[must_use]
-    pub fn audited(&self) -> Option<&Audited> {
+    pub fn audit_match(&self) -> Option<&Audited> {
         self.audited.as_ref()
     }
 
@@ -125,7 +125,7 @@ impl Permitted {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthzDenial {
     /// This `DENY` policy matched.
-    #[error("{}", denied_by(.0))]
+    #[error("{}", denial_message(.0))]
     Denied(NamespacedName),
     /// There are `ALLOW` policies, and none matched.
     #[error("no authorization policy at the destination allows the call")]
@@ -139,7 +139,7 @@ pub enum AuthzDenial {
 /// slash.
 pub const MTLS: &str = "mtls/";
 
-fn denied_by(policy: &NamespacedName) -> String {
+fn denial_message(policy: &NamespacedName) -> String {
     match policy.name.strip_prefix(MTLS) {
         Some(name) => format!("PeerAuthentication {}/{name} there demands mutual TLS", policy.namespace),
         None => format!("AuthorizationPolicy {policy} there denies it"),
@@ -172,7 +172,7 @@ pub fn evaluate_policies<'a>(
         .filter(|_| path.is_none() && rules.iter().any(|AppliedPolicy { access_rules, .. }| is_audited(access_rules)));
     let for_audit = for_audit.and_then(|http| RequestPath::read(http.path()).ok());
     let compared_path = path.as_ref().or(for_audit.as_ref()).map(RequestPath::with_all_slashes);
-    let names = CallerNames::of(access.caller.identity);
+    let names = CallerNames::from_identity(access.caller.identity);
     let request = AuthzRequest {
         names: names.as_ref(),
         is_connection_policy: false,
@@ -248,7 +248,7 @@ impl AuthzRequest<'_> {
         };
         let waypoint =
             layer(true).find(|policy| self.matches(policy.access_rules)).and_then(|policy| policy.waypoint.as_ref());
-        let waypoint = waypoint.and_then(|id| CallerNames::of(CallerIdentity::Workload(id)));
+        let waypoint = waypoint.and_then(|id| CallerNames::from_identity(CallerIdentity::Workload(id)));
         let passed = AuthzRequest { waypoint: waypoint.as_ref(), ..*self };
         let at_waypoint = layer(true).next().filter(|_| waypoint.is_none());
         at_waypoint
@@ -256,9 +256,9 @@ impl AuthzRequest<'_> {
     }
 
     /// Whether any rule matches. An ambiguous case counts as a match, except in an `ALLOW` policy.
-    fn matches(&self, says: &AccessRules) -> bool {
-        let denies = !says.action.is_allow();
-        says.rules.iter().any(|rule| self.matches_rule(rule, denies))
+    fn matches(&self, policy_rules: &AccessRules) -> bool {
+        let denies = !policy_rules.action.is_allow();
+        policy_rules.rules.iter().any(|rule| self.matches_rule(rule, denies))
     }
 
     fn matches_rule(&self, AuthzRule { from, to, when }: &AuthzRule, denies: bool) -> bool {

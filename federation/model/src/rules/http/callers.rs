@@ -41,14 +41,14 @@ pub(super) fn with_matches(rules: &[RouteRule], change: impl Fn(&Match) -> Optio
 }
 
 /// Whether any match is restricted to selected callers.
-pub(super) fn select_callers(rules: &[RouteRule]) -> bool {
+pub(super) fn has_caller_match(rules: &[RouteRule]) -> bool {
     rules.iter().flat_map(|rule| &rule.matches).any(|one| one.callers.is_some())
 }
 
 impl HttpRoute {
     /// Whether any of the route's matches is restricted to selected callers.
     fn selects_callers(&self) -> bool {
-        select_callers(&self.rules) || self.connections.iter().any(|one| select_callers(&one.rules))
+        has_caller_match(&self.rules) || self.connections.iter().any(|one| has_caller_match(&one.rules))
     }
 
     /// Looks up the addresses of the workloads that its matches select by labels. `None` if there is nothing to look up.

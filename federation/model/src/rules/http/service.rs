@@ -13,9 +13,9 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use super::callers::{select_callers, with_matches};
+use super::callers::{has_caller_match, with_matches};
 use super::table::{
-    RoutableRequest, RouteEntry, compare_paths, first_match, has_part, rule_entries, sort_by_precedence,
+    RoutableRequest, RouteEntry, first_match, has_part, has_path_match, rule_entries, sort_by_precedence,
 };
 use super::{
     HeaderChange, HeaderField, HostPattern, HttpRoute, Match, MatchedRule, NameValueMatch, PARENTS_MAX, Parent,
@@ -161,7 +161,7 @@ impl ServiceRoutes {
             }
         };
         let form = routes.iter().map(form).max().unwrap_or(0);
-        let selects_callers = routes.iter().any(|route| select_callers(&route.rules));
+        let selects_callers = routes.iter().any(|route| has_caller_match(&route.rules));
         Self(Some(Arc::new(ServiceRouteTable { routes, entries: all, form, selects_callers })))
     }
 
@@ -213,7 +213,7 @@ impl ServiceRoutes {
 
     /// The rule for a connection with this TLS server name. The most specific name has precedence, then the first route.
     #[must_use]
-    pub fn find_connection(&self, port: u16, server_name: Option<&str>) -> Option<&RouteRule> {
+    pub fn find_connection_rule(&self, port: u16, server_name: Option<&str>) -> Option<&RouteRule> {
         let taking =
             self.connection_routes(port).filter_map(|(route, _)| Some((route.match_server_name(server_name)?, route)));
         let (_, route) = taking.reduce(|best, other| if other.0 > best.0 { other } else { best })?;
@@ -221,7 +221,7 @@ impl ServiceRoutes {
     }
 
     fn connection_routes(&self, port: u16) -> impl Iterator<Item = (&ServiceRoute, &[HostPattern])> {
-        let is_meant = move |route: &&ServiceRoute| is_among(port, &route.ports) && !select_callers(&route.rules);
+        let is_meant = move |route: &&ServiceRoute| is_among(port, &route.ports) && !has_caller_match(&route.rules);
         let routes = self.routes().iter().filter(is_meant);
         routes.filter_map(|route| Some((route, &**route.server_names.as_ref()?)))
     }
@@ -242,8 +242,8 @@ pub struct PortRoutes<'a> {
 impl<'a> PortRoutes<'a> {
     /// Whether any rule compares paths.
     #[must_use]
-    pub fn compare_paths(&self) -> bool {
-        compare_paths(self.entries)
+    pub fn has_path_match(&self) -> bool {
+        has_path_match(self.entries)
     }
 
     /// Returns the rule for a request; `None` if no rule matches.
@@ -265,12 +265,12 @@ impl Size {
     fn try_add(&mut self, route: &ServiceRoute) -> bool {
         let parts = route.ports.len().div_ceil(PARENTS_MAX).max(1);
         self.matches += parts * route.rules.iter().map(|rule| rule.matches.len()).sum::<usize>();
-        self.text += parts * route.rules.iter().map(text_of).sum::<usize>();
+        self.text += parts * route.rules.iter().map(rule_text_len).sum::<usize>();
         self.matches <= MATCHES_PER_SERVICE_MAX && self.text <= TEXT_PER_SERVICE_MAX
     }
 }
 
-fn text_of(rule: &RouteRule) -> usize {
+fn rule_text_len(rule: &RouteRule) -> usize {
     let lengths = |all: &[String]| all.iter().map(String::len).sum::<usize>();
     let fields = |all: &[HeaderField]| all.iter().map(|one| one.name.len() + one.value.len()).sum::<usize>();
     let change = |change: &HeaderChange| fields(&change.set) + fields(&change.add) + lengths(&change.remove);
@@ -405,7 +405,7 @@ impl ByService {
     /// Returns the service's routes ([`routes_for`](Self::routes_for)) by client namespace. Includes only namespaces
     /// that define their own routes or are named in an `exportTo`.
     #[must_use]
-    pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> RoutesByNamespace {
+    pub fn routes_by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> RoutesByNamespace {
         let mut namespaces = BTreeSet::new();
         for ((namespace, ..), route) in self.attachments_of(service) {
             namespaces.extend(Some(namespace).filter(|namespace| **namespace != service.namespace));
@@ -440,9 +440,9 @@ impl ByService {
 
 /// Returns the parts of `route` for one parent service: first its main rules (for requests or connections, depending on
 /// `kind`), then its connection rules.
-fn service_routes(kind: RouteKind, route: &HttpRoute, of: Option<&ServiceName>) -> Vec<ServiceRoute> {
+fn service_routes(kind: RouteKind, route: &HttpRoute, parent_service: Option<&ServiceName>) -> Vec<ServiceRoute> {
     let asked = route.parents.iter().filter_map(|parent| match parent {
-        Parent::Service { service, port } if Some(service) == of => Some(*port),
+        Parent::Service { service, port } if Some(service) == parent_service => Some(*port),
         _ => None,
     });
     // A parent without a port means all ports.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::ConnectionRule;
-use super::callers::select_callers;
+use super::callers::has_caller_match;
 use super::{CLAIMS, HostPattern, HttpRoute, Match, NameValueMatch, Parent, PathMatch, RouteRule, Scheme};
 use crate::name::NamespacedName;
 use crate::rules::RouteName;
@@ -137,14 +137,14 @@ pub(crate) struct AttachedRoute<'a> {
 }
 
 impl VirtualHosts {
-    fn add_connections(
+    fn add_connection_routes(
         &mut self,
         AttachedRoute { name, route, has_names, has_streams, ports, .. }: &AttachedRoute<'_>,
     ) {
         let is_here = |one: &&ConnectionRule| {
             let has_port =
                 ports.is_empty() || one.ports.is_empty() || one.ports.iter().any(|port| ports.contains(port));
-            has_port && !select_callers(&one.rules)
+            has_port && !has_caller_match(&one.rules)
         };
         // Keep only the route's own host names: others may belong to other routes.
         let own = |host: &HostPattern| match route.hostnames.as_slice() {
@@ -164,7 +164,7 @@ impl VirtualHosts {
         }
     }
 
-    fn add_requests(&mut self, AttachedRoute { route, schemes, health_path, .. }: AttachedRoute<'_>) {
+    fn add_request_routes(&mut self, AttachedRoute { route, schemes, health_path, .. }: AttachedRoute<'_>) {
         self.health_paths.extend(health_path.cloned());
         let section =
             ListenerSection { schemes, gateways: route.gateways.clone().into(), health_path: health_path.cloned() };
@@ -216,9 +216,9 @@ impl RouteTable {
         let mut hosts = VirtualHosts::default();
         attached.sort_by_key(|one| (one.route.created, one.name));
         for one in attached {
-            hosts.add_connections(&one);
+            hosts.add_connection_routes(&one);
             if !one.schemes.is_empty() && !one.name.kind.is_for_connections() {
-                hosts.add_requests(one);
+                hosts.add_request_routes(one);
             }
         }
         for of_host in hosts.exact.values_mut().chain(hosts.below.values_mut()).chain([&mut hosts.any]) {
@@ -270,7 +270,7 @@ impl RouteTable {
     /// gateway terminates TLS itself. The most specific name wins, including the names of request routes, and then the
     /// oldest route.
     #[must_use]
-    pub fn find_connection(&self, server_name: &str) -> Option<(&RouteRule, &[NamespacedName])> {
+    pub fn find_passthrough_rule(&self, server_name: &str) -> Option<(&RouteRule, &[NamespacedName])> {
         let matching = self.0.connections.iter().filter(|(host, _)| host.matches(server_name));
         let (host, found) =
             matching.reduce(|best, other| if other.0.specificity() > best.0.specificity() { other } else { best })?;
@@ -282,15 +282,15 @@ impl RouteTable {
 
     /// Returns the rule for connections whatever their server name is, and the Gateway objects that accept its route.
     #[must_use]
-    pub fn find_stream(&self) -> Option<(&RouteRule, &[NamespacedName])> {
+    pub fn find_tcp_rule(&self) -> Option<(&RouteRule, &[NamespacedName])> {
         let ForConnections { rules, gateways } = self.0.stream.as_ref()?;
         Some((rules.first()?, gateways))
     }
 
     /// Whether any rule for `host` compares paths.
     #[must_use]
-    pub fn compare_paths(&self, scheme: Scheme, host: &str) -> bool {
-        compare_paths(self.entries_or_default(scheme, host))
+    pub fn has_path_match(&self, scheme: Scheme, host: &str) -> bool {
+        has_path_match(self.entries_or_default(scheme, host))
     }
 
     fn entries_or_default(&self, scheme: Scheme, host: &str) -> &[Sectioned] {
@@ -337,7 +337,7 @@ pub(super) fn sort_by_precedence<P>(entries: &mut [RouteEntry<P>]) {
 }
 
 /// Whether any match compares paths. Usually the first does.
-pub(super) fn compare_paths<P>(entries: &[RouteEntry<P>]) -> bool {
+pub(super) fn has_path_match<P>(entries: &[RouteEntry<P>]) -> bool {
     entries.iter().any(|entry| !entry.beginning.is_any)
 }
 

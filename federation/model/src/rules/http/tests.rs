@@ -338,6 +338,6 @@ fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
     for (name, expected) in
         [("vault.example.com", true), ("www.example.com", false), ("a.example.org", true), ("foreign.example", false)]
     {
-        assert_eq!(routes.find_connection(name).is_some(), expected, "{name}");
+        assert_eq!(routes.find_passthrough_rule(name).is_some(), expected, "{name}");
     }
 }

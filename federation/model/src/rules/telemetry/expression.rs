@@ -132,7 +132,7 @@ impl FromStr for Expression {
             return Err(ExpressionError::TooLong);
         }
         let mut parser = Parser { rest: text, depth: 0 };
-        let root = parser.any()?;
+        let root = parser.parse_or()?;
         parser.skip_blanks();
         if !parser.rest.is_empty() {
             return Err(parser.expected("&&, || or the end"));
@@ -204,41 +204,41 @@ impl<'a> Parser<'a> {
         ExpressionError::Unexpected { expected, rest: self.rest.trim_start().chars().take(40).collect() }
     }
 
-    fn any(&mut self) -> Result<ExpressionNode, ExpressionError> {
-        let mut nodes = vec![self.all()?];
+    fn parse_or(&mut self) -> Result<ExpressionNode, ExpressionError> {
+        let mut nodes = vec![self.parse_and()?];
         while self.takes("||") {
-            nodes.push(self.all()?);
+            nodes.push(self.parse_and()?);
         }
         Ok(if nodes.len() == 1 { nodes.remove(0) } else { ExpressionNode::Any(nodes) })
     }
 
-    fn all(&mut self) -> Result<ExpressionNode, ExpressionError> {
-        let mut nodes = vec![self.unary()?];
+    fn parse_and(&mut self) -> Result<ExpressionNode, ExpressionError> {
+        let mut nodes = vec![self.parse_unary()?];
         while self.takes("&&") {
-            nodes.push(self.unary()?);
+            nodes.push(self.parse_unary()?);
         }
         Ok(if nodes.len() == 1 { nodes.remove(0) } else { ExpressionNode::All(nodes) })
     }
 
-    fn unary(&mut self) -> Result<ExpressionNode, ExpressionError> {
+    fn parse_unary(&mut self) -> Result<ExpressionNode, ExpressionError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(ExpressionError::TooDeep);
         }
         let node = if self.takes("!") {
-            ExpressionNode::Not(Box::new(self.unary()?))
+            ExpressionNode::Not(Box::new(self.parse_unary()?))
         } else if self.takes("(") {
-            let node = self.any()?;
+            let node = self.parse_or()?;
             self.take(")", ")")?;
             node
         } else {
-            self.condition()?
+            self.parse_condition()?
         };
         self.depth -= 1;
         Ok(node)
     }
 
-    fn condition(&mut self) -> Result<ExpressionNode, ExpressionError> {
+    fn parse_condition(&mut self) -> Result<ExpressionNode, ExpressionError> {
         const PROPERTIES: &str =
             "response.code, request.duration, request.method, request.host, request.url_path or connection.mtls";
         self.skip_blanks();
@@ -250,19 +250,21 @@ impl<'a> Parser<'a> {
         self.rest = &self.rest[name.len()..];
         match property {
             RequestAttribute::Code => {
-                let comparison = self.comparison()?;
+                let comparison = self.parse_operator()?;
                 Ok(ExpressionNode::Number(property, comparison, self.number()?))
             }
             RequestAttribute::Duration => {
-                let comparison = self.comparison()?;
+                let comparison = self.parse_operator()?;
                 Ok(ExpressionNode::Number(property, comparison, self.duration()?))
             }
-            RequestAttribute::Method | RequestAttribute::Host | RequestAttribute::Path => self.text_test(property),
-            RequestAttribute::MutualTls => self.mutual_tls(),
+            RequestAttribute::Method | RequestAttribute::Host | RequestAttribute::Path => {
+                self.parse_text_test(property)
+            }
+            RequestAttribute::MutualTls => self.parse_mtls_test(),
         }
     }
 
-    fn comparison(&mut self) -> Result<ComparisonOperator, ExpressionError> {
+    fn parse_operator(&mut self) -> Result<ComparisonOperator, ExpressionError> {
         let found = ComparisonOperator::ALL.into_iter().find(|(sign, _)| self.takes(sign));
         found.map(|(_, comparison)| comparison).ok_or_else(|| self.expected("==, !=, <, <=, > or >="))
     }
@@ -298,7 +300,7 @@ impl<'a> Parser<'a> {
         Ok(milliseconds as u64)
     }
 
-    fn text_test(&mut self, property: RequestAttribute) -> Result<ExpressionNode, ExpressionError> {
+    fn parse_text_test(&mut self, property: RequestAttribute) -> Result<ExpressionNode, ExpressionError> {
         let signs = [("==", TextTest::Is), ("!=", TextTest::IsNot)];
         if let Some((_, test)) = signs.into_iter().find(|(sign, _)| self.takes(sign)) {
             return Ok(ExpressionNode::Text(property, test, self.text()?));
@@ -328,7 +330,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the optional comparison of `connection.mtls` with `true` or `false`.
-    fn mutual_tls(&mut self) -> Result<ExpressionNode, ExpressionError> {
+    fn parse_mtls_test(&mut self) -> Result<ExpressionNode, ExpressionError> {
         let is_equal = if self.takes("==") {
             true
         } else if self.takes("!=") {

@@ -259,7 +259,7 @@ proptest! {
             let label = format!("{step:?}");
             world.go(step);
             let whole = world.sources().build(last.generation);
-            let Some(next) = builder.next(world.sources()) else {
+            let Some(next) = builder.build_if_changed(world.sources()) else {
                 prop_assert_eq!(&whole, &*last, "after {}", label);
                 continue;
             };
@@ -290,7 +290,7 @@ fn the_services_at_an_address_are_found_and_those_that_moved_are_not() {
     assert!(at(&view, 20).is_empty() && at(&view, 23).is_empty());
 
     world.runs("shop/reviews", true, &[endpoint(23)]);
-    let view = builder.next(world.sources()).expect("news");
+    let view = builder.build_if_changed(world.sources()).expect("news");
     assert_eq!(at(&view, 21), ["shop/internal"]);
     assert!(at(&view, 22).is_empty());
     assert_eq!(at(&view, 23), ["shop/reviews"]);
@@ -306,7 +306,7 @@ fn a_service_is_treated_as_its_own_cluster_says() {
     let view = builder.view().clone();
     assert_eq!((requests(&view, 1), requests(&view, 2)), (1, CircuitBreaker::default().requests));
     world.catalog.traffic.remove(&name(1));
-    let view = builder.next(world.sources()).expect("news");
+    let view = builder.build_if_changed(world.sources()).expect("news");
     assert_eq!(requests(&view, 1), CircuitBreaker::default().requests);
 }
 
@@ -320,17 +320,17 @@ fn a_service_has_its_routes_and_keeps_its_place_if_they_stay() {
     let view = builder.view().clone();
     assert_eq!((routes(&view, 1), routes(&view, 2), routes(&view, 3)), (1, 1, 0));
     world.catalog.routes.insert(named("a"), Arc::new(route_for(&[2, 3], 2)));
-    let next = builder.next(world.sources()).expect("news");
+    let next = builder.build_if_changed(world.sources()).expect("news");
     assert_eq!((routes(&next, 1), routes(&next, 2), routes(&next, 3)), (1, 2, 1));
     assert!(Arc::ptr_eq(&view.services[&name(1)], &next.services[&name(1)]));
     // A route's host names apply only at a gateway, so its services are unchanged.
     let mut other = route_for(&[2, 3], 2);
     other.hostnames = vec!["a.example".parse().expect("valid")];
     world.catalog.routes.insert(named("a"), Arc::new(other));
-    let same = builder.next(world.sources()).expect("news for the gateway");
+    let same = builder.build_if_changed(world.sources()).expect("news for the gateway");
     assert!((0..4).all(|number| Arc::ptr_eq(&next.services[&name(number)], &same.services[&name(number)])));
     world.catalog.routes.remove(&named("b"));
-    let next = builder.next(world.sources()).expect("news");
+    let next = builder.build_if_changed(world.sources()).expect("news");
     assert_eq!((routes(&next, 1), routes(&next, 2), routes(&next, 3)), (0, 1, 1));
 }
 
@@ -387,5 +387,5 @@ fn advertised_capacity_reflects_exports_and_probe_results() {
     let offered: Vec<_> = view.offered.iter().map(|(name, capacity)| (name.to_string(), *capacity)).collect();
     assert_eq!(offered, [("shop/reviews".to_owned(), Capacity { ready: 1, total: 2 })]);
     world.runs("shop/reviews", false, &[endpoint(21), endpoint(22)]);
-    assert!(builder.next(world.sources()).expect("news").offered.is_empty());
+    assert!(builder.build_if_changed(world.sources()).expect("news").offered.is_empty());
 }

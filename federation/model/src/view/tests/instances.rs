@@ -66,7 +66,7 @@ fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     let mut builder = Builder::new(sources(&mut world, 30));
     let [vip] = addresses(builder.view())[..] else { panic!("one instance") };
     assert!(world.vip_range.is_some_and(|range| range.contains(&vip)) && builder.view().services[&db].vip != Some(vip));
-    builder.next(sources(&mut world, 31));
+    builder.build_if_changed(sources(&mut world, 31));
     assert_eq!(addresses(builder.view()), [vip], "a local pod has the real address too");
     let found = builder.view().find_remote_instance(&db, (vip, 8080).into());
     assert!(matches!(found, Lookup::Service(_, port) if port.port == 9080));
@@ -76,13 +76,13 @@ fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     // In Kubernetes, the instance's DNS name resolves only after the cluster has assigned it an address.
     let mut imports = Imports { namespaces: OrdMap::unit(db.namespace.clone(), ()), ..Imports::default() };
     world.catalog.imports = Some(imports.clone());
-    builder.next(sources(&mut world, 31));
+    builder.build_if_changed(sources(&mut world, 31));
     assert!(addresses(builder.view()).is_empty() && builder.view().aliased_services.contains_key(&db));
     let assigned = vec![IpAddr::from([10, 96, 0, 7])];
     let alias = db.instance_alias(&cluster("us-west"), &hostname.parse().expect("a label"));
     imports.services.insert(alias, Arc::new(Import { addresses: assigned.clone(), ..Import::default() }));
     world.catalog.imports = Some(imports);
-    builder.next(sources(&mut world, 31));
+    builder.build_if_changed(sources(&mut world, 31));
     assert_eq!(addresses(builder.view()), assigned);
 }
 

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{CheckFinding, warning};
+use super::{CheckFinding, warning_finding};
 use crate::kube::chart;
 
 /// Creates an object with `spec` as a dry run. Returns the API server's rejection message if it mentions one of
@@ -33,37 +33,42 @@ where
 }
 
 /// Returns a pod spec that meets the Pod Security level `restricted`, except that it adds `capabilities`.
-fn pod(capabilities: &[&str]) -> Value {
+fn restricted_pod_spec(capabilities: &[&str]) -> Value {
     let security = json!({
         "runAsNonRoot": true,
         "allowPrivilegeEscalation": false,
         "seccompProfile": { "type": "RuntimeDefault" },
         "capabilities": { "drop": ["ALL"], "add": capabilities },
     });
-    json!({ "containers": [{ "name": "check", "image": chart::image(), "securityContext": security }] })
+    json!({ "containers": [{ "name": "check", "image": chart::release_image(), "securityContext": security }] })
 }
 
 /// Whether admission control in `namespace` rejects the init container that sets up traffic redirection.
 pub(super) async fn refuses_redirection(client: &Client, namespace: &str) -> bool {
-    dry_run_rejection::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"])
-        .await
-        .is_some()
+    dry_run_rejection::<Pod>(
+        client,
+        namespace,
+        restricted_pod_spec(&["NET_ADMIN"]),
+        &["capabilit", "net_admin", "baseline"],
+    )
+    .await
+    .is_some()
 }
 
 /// Returns the warning for a namespace that forbids the redirecting init container. `install` is the command that
 /// applies the chart.
 pub(super) fn node_agents_warning(namespace: &str, install: &str) -> CheckFinding {
     let what = format!("pod security of namespace {namespace} forbids the redirection, which needs NET_ADMIN");
-    warning(what, format!("{install} --set inject.redirectBy=node"))
+    warning_finding(what, format!("{install} --set inject.redirectBy=node"))
 }
 
 /// Returns a warning if the cluster rejects pods that tolerate every taint, as the node agents do by default.
 pub(super) async fn check_tolerations(client: &Client, namespace: &str) -> Option<CheckFinding> {
-    let mut spec = pod(&[]);
+    let mut spec = restricted_pod_spec(&[]);
     spec["tolerations"] = json!([{ "operator": "Exists" }]);
     let said = dry_run_rejection::<Pod>(client, namespace, spec, &["tolerat", "taint"]).await?;
     let what = format!("the cluster refuses pods that tolerate every taint, as the node agents do: {said}");
-    Some(warning(what, "list your nodes' taints in inject.agentTolerations: see docs/how-to/platforms.md"))
+    Some(warning_finding(what, "list your nodes' taints in inject.agentTolerations: see docs/how-to/platforms.md"))
 }
 
 /// Returns a warning if the cluster rejects a Service with the same selector as an existing Service in `namespace`. The
@@ -78,5 +83,5 @@ pub(super) async fn check_duplicate_selectors(client: &Client, namespace: &str) 
     let spec = json!({ "selector": model.selector, "ports": [{ "port": model.ports?.first()?.port }] });
     let said = dry_run_rejection::<Service>(client, namespace, spec, &["selector"]).await?;
     let what = format!("the cluster refuses Services with equal selectors, which the gateways need: {said}");
-    Some(warning(what, format!("exempt {NAMESPACE} from that policy: see docs/how-to/platforms.md")))
+    Some(warning_finding(what, format!("exempt {NAMESPACE} from that policy: see docs/how-to/platforms.md")))
 }

@@ -14,7 +14,7 @@ use kube::{Api, Client, ResourceExt};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use super::{CheckFinding, broken, warning};
+use super::{CheckFinding, error_finding, warning_finding};
 use crate::kube::statuses::own_classes;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -33,20 +33,20 @@ pub(super) fn of_federation(
     let mut findings = Vec::new();
     let root = ca.roots.iter().find(|root| root.signs).and_then(|root| root.not_after);
     if let Some(end) = root.filter(|end| *end < UnixMillis::from(now + ROOT_VALIDITY_LEFT_MIN)) {
-        findings.push(ending("the federation's root certificate", end, now, command("ca rotate")));
+        findings.push(expiry_finding("the federation's root certificate", end, now, command("ca rotate")));
     }
     let waiting =
         || requests.requests.iter().filter(|request| Duration::from_millis(request.waiting_ms) > SIGNED_WITHIN);
     if let Some(end) = waiting().filter_map(|request| request.certificates_end).min() {
         let what = format!("the first of {} gateway certificates that wait for the root's key", waiting().count());
         let remedy = if requests.offline { "csr list --out requests.json" } else { "ca show" };
-        findings.push(ending(&what, end, now, command(remedy)));
+        findings.push(expiry_finding(&what, end, now, command(remedy)));
     }
     findings
 }
 
 /// Checks the certificates that Gateways present to external clients. Skips Secrets that the user may not read.
-pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<CheckFinding> {
+pub(super) async fn check_listeners(client: &Client, now: SystemTime) -> Vec<CheckFinding> {
     let resource = GroupVersionKind::gvk("gateway.networking.k8s.io", "v1", "Gateway");
     let gateways: Api<DynamicObject> = Api::all_with(client.clone(), &ApiResource::from_gvk(&resource));
     let gateways = gateways.list(&ListParams::default()).await.map(|list| list.items).unwrap_or_default();
@@ -61,7 +61,12 @@ pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<CheckF
         let end = leaf.and_then(|leaf| certificate_summary(&leaf).ok()).map(|(_, end)| end);
         if let Some(end) = end.filter(|end| *end < now + PUBLIC_LEFT_MIN) {
             let remedy = format!("renew it, and replace tls.crt and tls.key in Secret {name}");
-            findings.push(ending(&format!("the certificate in Secret {namespace}/{name}"), end.into(), now, remedy));
+            findings.push(expiry_finding(
+                &format!("the certificate in Secret {namespace}/{name}"),
+                end.into(),
+                now,
+                remedy,
+            ));
         }
     }
     findings
@@ -79,11 +84,11 @@ fn secrets(gateway: &DynamicObject) -> Vec<(String, String)> {
         .collect()
 }
 
-fn ending(what: &str, end: UnixMillis, now: SystemTime, remedy: String) -> CheckFinding {
-    if end <= UnixMillis::from(now) {
-        broken(format!("{what} ended at {}", moment(end)), remedy)
+fn expiry_finding(certificate_name: &str, expires_at: UnixMillis, now: SystemTime, remedy: String) -> CheckFinding {
+    if expires_at <= UnixMillis::from(now) {
+        error_finding(format!("{certificate_name} ended at {}", moment(expires_at)), remedy)
     } else {
-        warning(format!("{what} ends at {}", moment(end)), remedy)
+        warning_finding(format!("{certificate_name} ends at {}", moment(expires_at)), remedy)
     }
 }
 
@@ -91,7 +96,7 @@ fn ending(what: &str, end: UnixMillis, now: SystemTime, remedy: String) -> Check
 mod tests {
     use serde_json::json;
 
-    use super::super::line;
+    use super::super::format_finding;
     use super::*;
 
     #[test]
@@ -111,7 +116,7 @@ mod tests {
             let ca = serde_json::from_value(ca).expect("valid");
             let requests = serde_json::from_value(requests).expect("valid");
             let findings = of_federation(&ca, &requests, now, |command| format!("isthmus {command}"));
-            findings.iter().map(line).collect::<String>()
+            findings.iter().map(format_finding).collect::<String>()
         };
         assert_eq!(reported(2_000, SIGNED_WITHIN, 1_001), "", "it was only just asked for");
         let root = reported(1_100, Duration::ZERO, 1_001);

@@ -6,7 +6,7 @@ use isthmus_sources::GroupKind;
 use kube::error::DiscoveryError;
 use kube::{Client, Error, discovery};
 
-use super::{CheckFinding, broken};
+use super::{CheckFinding, error_finding};
 use crate::CliError;
 use crate::kube::failed;
 
@@ -41,7 +41,10 @@ pub(super) fn commands(kinds: &BTreeSet<GroupKind>) -> impl Iterator<Item = Stri
 ///
 /// # Errors
 /// When the API server does not answer.
-pub(super) async fn missing(client: &Client, kinds: &BTreeSet<GroupKind>) -> Result<Vec<CheckFinding>, CliError> {
+pub(super) async fn find_missing_crds(
+    client: &Client,
+    kinds: &BTreeSet<GroupKind>,
+) -> Result<Vec<CheckFinding>, CliError> {
     let mut findings = Vec::new();
     for (groups, name, file) in PROJECTS {
         let mut lacking = Vec::new();
@@ -54,7 +57,7 @@ pub(super) async fn missing(client: &Client, kinds: &BTreeSet<GroupKind>) -> Res
         }
         if !lacking.is_empty() {
             let what = format!("the cluster lacks these kinds of {name}: {}", lacking.join(", "));
-            findings.push(broken(what, format!("kubectl apply --server-side -f {file}")));
+            findings.push(error_finding(what, format!("kubectl apply --server-side -f {file}")));
         }
     }
     Ok(findings)

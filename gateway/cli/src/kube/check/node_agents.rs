@@ -7,22 +7,22 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use super::{CheckFinding, Installation, broken};
+use super::{CheckFinding, Installation, error_finding};
 
 impl Installation {
     /// The agents' DaemonSet, if it is installed.
-    pub(super) async fn agents(&self) -> Result<Option<DaemonSet>, kube::Error> {
+    pub(super) async fn agent_daemon_set(&self) -> Result<Option<DaemonSet>, kube::Error> {
         Api::namespaced(self.client.clone(), NODE_AGENT).get_opt(NODE_AGENT).await
     }
 
     /// Returns an error finding if some node agents are not ready, or if pods need a node agent and none is installed.
     pub(super) async fn check_node_agents(&self) -> Option<CheckFinding> {
-        if let Some(agents) = self.agents().await.ok()? {
+        if let Some(agents) = self.agent_daemon_set().await.ok()? {
             let status = agents.status.unwrap_or_default();
             let (ready, all) = (status.number_ready, status.desired_number_scheduled);
             let what = format!("{ready} of {all} node agents run; new pods with a sidecar wait on the other nodes");
             let remedy = format!("kubectl --context {} -n {NODE_AGENT} describe daemonsets,pods", self.context);
-            return (ready < all || all == 0).then(|| broken(what, remedy));
+            return (ready < all || all == 0).then(|| error_finding(what, remedy));
         }
         let with_sidecar = ListParams::default().labels(SIDECAR_LABEL);
         let pods = Api::<Pod>::all(self.client.clone()).list_metadata(&with_sidecar).await.ok()?;
@@ -32,6 +32,9 @@ impl Installation {
             left.namespace().unwrap_or_default(),
             left.name_any()
         );
-        Some(broken(what, format!("create these pods again, or: {} --set inject.redirectBy=node", self.install())))
+        Some(error_finding(
+            what,
+            format!("create these pods again, or: {} --set inject.redirectBy=node", self.install()),
+        ))
     }
 }

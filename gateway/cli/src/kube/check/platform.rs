@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
 
-use super::{CheckFinding, warning};
+use super::{CheckFinding, warning_finding};
 
 /// A platform, with its values for the chart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -80,9 +80,9 @@ impl KubePlatform {
     }
 
     /// Returns the warning that `isthmus install` prints if the platform needs its own chart values.
-    pub(super) fn hint(&self) -> Option<CheckFinding> {
+    pub(super) fn chart_values_warning(&self) -> Option<CheckFinding> {
         let what = format!("this is {}, which needs platform-specific chart values", self.name);
-        (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))
+        (!self.values.is_empty()).then(|| warning_finding(what, "`isthmus check --pre` prints them"))
     }
 }
 

@@ -14,7 +14,7 @@ use kube::api::{ListParams, PartialObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use super::{CheckFinding, Installation, admission, broken, warning};
+use super::{CheckFinding, Installation, admission, error_finding, warning_finding};
 use crate::client::{AdminAddress, AdminClient};
 use crate::kube::{each_object, forbids_redirection, restart_command, running};
 
@@ -26,15 +26,15 @@ const ISTIO_WEBHOOK: &str = "istio.inject.isthmus.dev";
 
 impl Installation {
     /// Checks the cluster's pods. `image` is the image of new sidecars.
-    pub(super) async fn pods(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
-        let mut findings = self.without_sidecar().await?;
-        findings.extend(self.plaintext().await?);
-        findings.extend(self.sidecars(image).await?);
+    pub(super) async fn check_pods(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
+        let mut findings = self.check_injection().await?;
+        findings.extend(self.check_plaintext_calls().await?);
+        findings.extend(self.check_sidecars(image).await?);
         Ok(findings)
     }
 
     /// Finds pods with an outdated sidecar, or with another mesh's sidecar too.
-    async fn sidecars(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
+    async fn check_sidecars(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
         each_object(&pods, running().labels(SIDECAR_LABEL), |pod| {
@@ -55,17 +55,17 @@ impl Installation {
         .await?;
         let outdated = outdated.into_iter().map(|(namespace, count)| {
             let what = format!("{count} pods of namespace {namespace} have a sidecar of another version");
-            warning(what, restart_command(&self.context, &namespace))
+            warning_finding(what, restart_command(&self.context, &namespace))
         });
         let doubled = doubled.into_iter().map(|(namespace, count)| {
             let what = format!("{count} pods of namespace {namespace} have sidecars of two meshes");
-            broken(what, "label the namespace for one mesh only, and restart its pods")
+            error_finding(what, "label the namespace for one mesh only, and restart its pods")
         });
         Ok(outdated.chain(doubled).collect())
     }
 
     /// Finds workloads with a sidecar that were called in plaintext within the last hour.
-    async fn plaintext(&self) -> Result<Vec<CheckFinding>, kube::Error> {
+    async fn check_plaintext_calls(&self) -> Result<Vec<CheckFinding>, kube::Error> {
         let gateways: Api<Pod> = Api::namespaced(self.client.clone(), NAMESPACE);
         let gateways = gateways.list_metadata(&running().labels(GATEWAY_PODS)).await?;
         let mut clients: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
@@ -90,7 +90,7 @@ impl Installation {
             let others = if others == 0 { String::new() } else { format!(" and {others} others") };
             let what =
                 format!("{workload} was called in plaintext within the last hour, by {}{others}", named.join(", "));
-            findings.push(warning(what, "add sidecars to these clients before you demand mutual TLS"));
+            findings.push(warning_finding(what, "add sidecars to these clients before you demand mutual TLS"));
         }
         Ok(findings)
     }
@@ -107,8 +107,8 @@ impl Installation {
     }
 
     /// Finds namespaces that are labelled for injection but have pods without a sidecar, or forbid the redirection.
-    async fn without_sidecar(&self) -> Result<Vec<CheckFinding>, kube::Error> {
-        let (mut findings, has_agents) = (Vec::new(), matches!(self.agents().await, Ok(Some(_))));
+    async fn check_injection(&self) -> Result<Vec<CheckFinding>, kube::Error> {
+        let (mut findings, has_agents) = (Vec::new(), matches!(self.agent_daemon_set().await, Ok(Some(_))));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
             // Check the Pod Security label too, because the dry run needs permission to create pods.
@@ -123,7 +123,8 @@ impl Installation {
             let bare = pods.list(&bare).await?.items.iter().filter(could_have_one).count();
             if bare > 0 {
                 let restart = restart_command(&self.context, &name);
-                findings.push(warning(format!("{bare} pods of namespace {name} run without a sidecar"), restart));
+                findings
+                    .push(warning_finding(format!("{bare} pods of namespace {name} run without a sidecar"), restart));
             }
         }
         Ok(findings)

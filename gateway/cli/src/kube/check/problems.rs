@@ -2,7 +2,7 @@
 
 use isthmus_api::{Problem, Problems};
 
-use super::{CheckFinding, broken, warning};
+use super::{CheckFinding, error_finding, warning_finding};
 use crate::table::printable;
 
 /// The most problems that are listed individually.
@@ -17,11 +17,11 @@ pub(super) fn to_findings(Problems { problems, suppressed }: &Problems, command:
     let finding = |problem: &Problem| {
         let about = problem.object.as_deref().or(problem.about.as_deref()).unwrap_or("services");
         let what = printable(&format!("{about}: {}", problem.reason));
-        if problem.is_outage() { broken(what, "") } else { warning(what, "") }
+        if problem.is_outage() { error_finding(what, "") } else { warning_finding(what, "") }
     };
     let mut findings: Vec<CheckFinding> = serious.by_ref().take(LISTED_MAX).map(finding).collect();
     if let further @ 1.. = serious.count() + suppressed {
-        findings.push(warning(format!("{further} more problems"), command));
+        findings.push(warning_finding(format!("{further} more problems"), command));
     }
     findings
 }

@@ -7,7 +7,7 @@ use kube::api::DynamicObject;
 use kube::error::DiscoveryError;
 use kube::{Api, Client, Error, discovery};
 
-use super::{CheckFinding, warning};
+use super::{CheckFinding, warning_finding};
 use crate::CliError;
 use crate::kube::failed;
 
@@ -15,7 +15,10 @@ use crate::kube::failed;
 ///
 /// # Errors
 /// When the API server does not answer.
-pub(super) async fn missing(client: &Client, references: &[CrossReference]) -> Result<Vec<CheckFinding>, CliError> {
+pub(super) async fn find_missing_targets(
+    client: &Client,
+    references: &[CrossReference],
+) -> Result<Vec<CheckFinding>, CliError> {
     let mut known: BTreeMap<&ObjectIdentity, Result<Option<DynamicObject>, String>> = BTreeMap::new();
     let mut findings = Vec::new();
     for CrossReference { place, from, to, port } in references {
@@ -32,7 +35,7 @@ pub(super) async fn missing(client: &Client, references: &[CrossReference]) -> R
             Some(Err(reason)) => format!("cannot look for {to}: {reason}"),
             Some(Ok(None)) | None => format!("there is no {to}"),
         };
-        findings.push(warning(format!("{place}: {from}: {reason}"), ""));
+        findings.push(warning_finding(format!("{place}: {from}: {reason}"), ""));
     }
     Ok(findings)
 }

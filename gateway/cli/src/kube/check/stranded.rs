@@ -5,18 +5,18 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-use super::{CheckFinding, broken};
+use super::{CheckFinding, error_finding};
 
 /// Returns a finding, with the replacement command, for each gateway that is tied to a failed node. Another gateway of
 /// the cluster invites the replacement, which keeps the name.
-pub(super) async fn gateways(client: &Client, context: &str) -> Vec<CheckFinding> {
+pub(super) async fn check_gateways(client: &Client, context: &str) -> Vec<CheckFinding> {
     let pods =
         Api::<Pod>::namespaced(client.clone(), NAMESPACE).list(&ListParams::default().labels(GATEWAY_PODS)).await;
     let mut findings = Vec::new();
     for pod in pods.map(|pods| pods.items).unwrap_or_default() {
         let Some(why) = stranded_reason(client, &pod).await else { continue };
         let (name, kubectl) = (pod.name_any(), format!("kubectl --context {context} -n {NAMESPACE}"));
-        findings.push(broken(
+        findings.push(error_finding(
             format!("gateway {name} {why}. If that node is gone for good, and another gateway here has a quorum, replace it:"),
             format!("{kubectl} delete pvc/data-{name} pod/{name} --force --wait=false"),
         ));

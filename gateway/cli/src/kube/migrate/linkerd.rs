@@ -60,7 +60,7 @@ pub(super) fn is_default((name, value): (&str, &str)) -> bool {
 }
 
 /// Returns what changes because of Linkerd's settings on an object.
-pub(super) fn of_object(object: &Value, survey: &ClusterSurvey) -> Vec<Remark> {
+pub(super) fn remarks_for_object(object: &Value, survey: &ClusterSurvey) -> Vec<Remark> {
     let all = entries(&object["metadata"]["annotations"]).chain(entries(&object["metadata"]["labels"]));
     let remark = |(name, value): (&str, &str)| {
         let instead = match name.split_once(".linkerd.io/")? {

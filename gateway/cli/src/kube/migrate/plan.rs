@@ -11,7 +11,7 @@ use super::inventory::{Contents, ControlPlane, ISTIO_NAMESPACE, Inventory};
 use super::linkerd;
 use super::mesh_config::MeshConfigTranslation;
 use super::workload::{DataPlaneKind, sidecar_settings};
-use crate::advice::quoted;
+use crate::advice::shell_quote;
 use crate::kube::{forbids_redirection, restart_command};
 
 const AMBIENT_LABEL: &str = "istio.io/dataplane-mode";
@@ -102,9 +102,11 @@ impl MigrationPlan {
         // The least risk first: teams learn on namespaces where nothing changes.
         namespaces.sort_by_key(|plan| {
             let Findings { different, replace, .. } = &plan.findings;
-            (!plan.has(DataPlaneKind::is_other_mesh), replace.len(), different.len(), plan.workloads.len())
+            (!plan.has_data_plane(DataPlaneKind::is_other_mesh), replace.len(), different.len(), plan.workloads.len())
         });
-        for (plan, order) in namespaces.iter_mut().filter(|plan| plan.has(DataPlaneKind::is_other_mesh)).zip(1..) {
+        for (plan, order) in
+            namespaces.iter_mut().filter(|plan| plan.has_data_plane(DataPlaneKind::is_other_mesh)).zip(1..)
+        {
             plan.order = Some(order);
         }
         let mut cluster = Findings::default();
@@ -120,7 +122,7 @@ impl MigrationPlan {
     }
 
     fn next_step(&self, inventory: &Inventory, settings: &[String], only: Option<&str>) -> Vec<String> {
-        let context = quoted(&self.context);
+        let context = shell_quote(&self.context);
         if inventory.installed.is_none() || !settings.is_empty() {
             let (comment, names) = match inventory.installed {
                 Some(_) if settings == ["config.istio=null"] => {
@@ -132,7 +134,7 @@ impl MigrationPlan {
                     " --federation example.mesh --cluster first --found",
                 ),
             };
-            let settings = settings.iter().map(|setting| format!(" --set {}", quoted(setting)));
+            let settings = settings.iter().map(|setting| format!(" --set {}", shell_quote(setting)));
             let command = format!("isthmus install --context {context}{names}{}", settings.collect::<String>());
             return vec![comment.to_owned(), command];
         }
@@ -167,7 +169,7 @@ impl MigrationPlan {
                 "# First let Linkerd admit clients without an identity, where moved pods call: {refusing}."
             ));
         }
-        let ambient = if first.has(|plane| plane == DataPlaneKind::Ambient) {
+        let ambient = if first.has_data_plane(|plane| plane == DataPlaneKind::Ambient) {
             format!(" {AMBIENT_LABEL}-")
         } else {
             String::new()
@@ -188,8 +190,9 @@ impl NamespacePlan {
         let workloads = contents.workloads.iter().map(|(name, workload)| (name.clone(), workload.pods.clone()));
         let mut plan =
             Self { name: name.to_owned(), order: None, workloads: workloads.collect(), findings: Findings::default() };
-        if plan.has(DataPlaneKind::is_other_mesh) {
-            let remarks = of_namespace(&contents.metadata, plan.has(|plane| plane == DataPlaneKind::Ambient));
+        if plan.has_data_plane(DataPlaneKind::is_other_mesh) {
+            let remarks =
+                of_namespace(&contents.metadata, plan.has_data_plane(|plane| plane == DataPlaneKind::Ambient));
             plan.findings.note(&format!("Namespace {name}"), &remarks);
             contents.workloads.iter().for_each(|(name, workload)| plan.findings.note(name, &workload.remarks));
         }
@@ -197,9 +200,9 @@ impl NamespacePlan {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let name = format!("{} {}", text(&object["kind"]), text(&object["metadata"]["name"]));
             if object["kind"] == "Service" {
-                plan.findings.note(&name, &linkerd::of_object(object, survey));
+                plan.findings.note(&name, &linkerd::remarks_for_object(object, survey));
             } else if let Some(mut remarks) = survey.judge(object) {
-                remarks.extend(linkerd::of_object(object, survey));
+                remarks.extend(linkerd::remarks_for_object(object, survey));
                 if has_plaintext && needs_identities(object) {
                     remarks.push(Remark::warning(
                         "it needs mutual TLS, and calls to and from pods of Linkerd or of ambient mode are in plaintext: they fail, or have no identity",
@@ -213,13 +216,14 @@ impl NamespacePlan {
     }
 
     /// Whether a pod has such a data plane.
-    fn has(&self, is_meant: impl Fn(DataPlaneKind) -> bool) -> bool {
-        self.workloads.values().flat_map(BTreeMap::keys).copied().any(is_meant)
+    fn has_data_plane(&self, predicate: impl Fn(DataPlaneKind) -> bool) -> bool {
+        self.workloads.values().flat_map(BTreeMap::keys).copied().any(predicate)
     }
 
     fn is_concerned(&self) -> bool {
         let Findings { unchanged, different, replace } = &self.findings;
-        self.has(|plane| plane != DataPlaneKind::None) || unchanged.len() + different.len() + replace.len() > 0
+        self.has_data_plane(|plane| plane != DataPlaneKind::None)
+            || unchanged.len() + different.len() + replace.len() > 0
     }
 }
 

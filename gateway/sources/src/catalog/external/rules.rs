@@ -53,7 +53,7 @@ pub(super) struct ExternalRules<'a> {
 }
 
 impl<'a> ExternalRules<'a> {
-    pub(super) fn of(
+    pub(super) fn from_rules(
         destinations: &[DestinationRule<'a>],
         routes: &'a OrdMap<RouteName, Arc<HttpRoute>>,
         workloads: &Workloads<'_>,
@@ -76,11 +76,11 @@ impl<'a> ExternalRules<'a> {
             }
         }
         rules.routes.values_mut().for_each(|routes| routes.sort_by_key(|(name, route)| (route.created, *name)));
-        rules.summarize();
+        rules.summarize_by_host();
         rules
     }
 
-    fn summarize(&mut self) {
+    fn summarize_by_host(&mut self) {
         let destinations = self.destinations.iter().flat_map(|(host, all)| {
             all.iter().map(move |(key, rule)| (host, &key.namespace, rule.clients.as_deref(), rule.subsets.len()))
         });
@@ -103,21 +103,21 @@ impl<'a> ExternalRules<'a> {
     }
 
     /// Returns the summaries of the rules for `host` and for the wildcards that include it.
-    fn covering<'r>(&'r self, host: &'r HostPattern) -> impl Iterator<Item = &'r Summaries<'a>> {
+    fn covering_summaries<'r>(&'r self, host: &'r HostPattern) -> impl Iterator<Item = &'r Summaries<'a>> {
         host.covering_patterns().map(Some).chain([None]).filter_map(|pattern| self.by_host.get(&pattern))
     }
 
     /// Returns the summaries of all rules that may apply to a ServiceEntry.
     fn summaries_for_entry<'r>(&'r self, record: &'r EntryRecord) -> impl Iterator<Item = &'r Summaries<'a>> {
-        record.entry.hosts.iter().flat_map(|host| self.covering(host).chain(self.below_wildcard.get(host)))
+        record.entry.hosts.iter().flat_map(|host| self.covering_summaries(host).chain(self.below_wildcard.get(host)))
     }
 
     /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `home`.
-    pub(super) fn consumers(&self, home: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
+    pub(super) fn consumer_namespaces(&self, entry_namespace: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
         let mut named = BTreeSet::new();
         for (namespace, summary) in self.summaries_for_entry(record).flat_map(BTreeMap::values) {
-            named.extend(Some(*namespace).filter(|namespace| *namespace != home));
-            named.extend(summary.clients.iter().filter(|_| *namespace == home || is_root(namespace)));
+            named.extend(Some(*namespace).filter(|namespace| *namespace != entry_namespace));
+            named.extend(summary.clients.iter().filter(|_| *namespace == entry_namespace || is_root(namespace)));
         }
         named.retain(|client| is_exported(record.entry.clients.as_deref(), Some(client)));
         named
@@ -125,7 +125,7 @@ impl<'a> ExternalRules<'a> {
 
     /// Returns the hosts under the wildcard `host` that have rules for `client`, as one set per namespace that defines
     /// such rules.
-    fn hosts_below<'r>(
+    fn hosts_under_wildcard<'r>(
         &'r self,
         host: &HostPattern,
         home: &'r Label,
@@ -153,18 +153,27 @@ impl<'a> ExternalRules<'a> {
                     || applicable_summaries(all, home, None).any(|summary| summary.clients.contains(client))
             }
         };
-        record.entry.hosts.iter().filter(move |host| self.covering(host).any(has_rules))
+        record.entry.hosts.iter().filter(move |host| self.covering_summaries(host).any(has_rules))
     }
 
-    /// Returns an upper bound on the entries that [`expand`](Self::expand) builds. An entry with many ports or
+    /// Returns an upper bound on the entries that [`expand_entry`](Self::expand_entry) builds. An entry with many ports or
     /// endpoints is charged as several.
-    pub(super) fn cost(&self, home: &Label, record: &EntryRecord, client: Option<&Label>) -> usize {
+    pub(super) fn expansion_cost(
+        &self,
+        entry_namespace: &Label,
+        record: &EntryRecord,
+        client: Option<&Label>,
+    ) -> usize {
         let ExternalHost { hosts, ports, endpoints, .. } = &record.entry;
-        let ruled = self.hosts_with_rules(home, record, client).count();
-        let below: usize = hosts.iter().flat_map(|host| self.hosts_below(host, home, client)).map(BTreeSet::len).sum();
+        let ruled = self.hosts_with_rules(entry_namespace, record, client).count();
+        let below: usize = hosts
+            .iter()
+            .flat_map(|host| self.hosts_under_wildcard(host, entry_namespace, client))
+            .map(BTreeSet::len)
+            .sum();
         let subsets = self
             .summaries_for_entry(record)
-            .flat_map(|all| applicable_summaries(all, home, client))
+            .flat_map(|all| applicable_summaries(all, entry_namespace, client))
             .map(|one| one.subsets)
             .max();
         let endpoints = if record.selector.is_some() { ADDRESSES_MAX } else { endpoints.len() };
@@ -173,21 +182,21 @@ impl<'a> ExternalRules<'a> {
     }
 
     /// Returns the entries that a ServiceEntry has for a client.
-    pub(super) fn expand(
+    pub(super) fn expand_entry(
         &self,
         key: &ObjectKey,
         record: &EntryRecord,
         client: Option<&Label>,
     ) -> Vec<(NamespacedName, ExternalHost)> {
         let home = &key.namespace;
-        let below = record.entry.hosts.iter().flat_map(|host| self.hosts_below(host, home, client)).flatten();
+        let below = record.entry.hosts.iter().flat_map(|host| self.hosts_under_wildcard(host, home, client)).flatten();
         let (mut entries, mut rest) = (Vec::new(), record.entry.clone());
         for host in self.hosts_with_rules(home, record, client).chain(below).collect::<BTreeSet<_>>() {
             let plain = ExternalHost { hosts: vec![host.clone()], ..record.entry.clone() };
-            let usual = self.apply(home, record, &plain, None);
+            let usual = self.apply_rules(home, record, &plain, None);
             // `#` cannot occur in object names, so these names cannot collide. `##` sorts the entry for one client
             // namespace before the general entry.
-            match client.map(|client| (client, self.apply(home, record, &plain, Some(client)))) {
+            match client.map(|client| (client, self.apply_rules(home, record, &plain, Some(client)))) {
                 None if usual != plain => {
                     rest.hosts.retain(|other| other != host);
                     entries.push((NamespacedName { name: format!("{}#{host}", key.name), ..key.namespaced() }, usual));
@@ -208,10 +217,16 @@ impl<'a> ExternalRules<'a> {
 
     /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace `home`, and
     /// returns the result.
-    fn apply(&self, home: &Label, record: &EntryRecord, plain: &ExternalHost, client: Option<&Label>) -> ExternalHost {
+    fn apply_rules(
+        &self,
+        entry_namespace: &Label,
+        record: &EntryRecord,
+        plain: &ExternalHost,
+        client: Option<&Label>,
+    ) -> ExternalHost {
         let host = &plain.hosts[0];
         let destinations: Vec<_> = objects_for_host(&self.destinations, host).collect();
-        let followed = Followed::for_client(client, home, &destinations);
+        let followed = Followed::for_client(client, entry_namespace, &destinations);
         let mut entry = ExternalHost { ports: external_ports(record, followed.traffic_policy()), ..plain.clone() };
         for (name, subset) in followed.subsets() {
             let endpoints = record.entry.endpoints.iter().zip(&record.labels);
@@ -226,7 +241,7 @@ impl<'a> ExternalRules<'a> {
             }
         }
         // As in Istio's sidecars, one VirtualService applies: that with the most specific host, and then the oldest.
-        let route = rule_namespaces(client, home).find_map(|namespace| {
+        let route = rule_namespaces(client, entry_namespace).find_map(|namespace| {
             let mut there =
                 objects_for_host(&self.routes, host).filter(|(name, _)| name.name.namespace.as_str() == namespace);
             there.find(|(_, route)| is_exported(route.clients.as_deref(), client))

@@ -54,13 +54,14 @@ pub(super) type ListenerClaims = BTreeMap<Option<NamespacedName>, BTreeSet<Strin
 
 /// Returns the claims of the listeners that are served.
 #[must_use]
-pub fn claims_of(gateways: &Gateways) -> ListenerClaims {
+pub fn listener_claims(gateways: &Gateways) -> ListenerClaims {
     let mut claims = ListenerClaims::new();
     for (name, gateway) in gateways {
         for listener in &gateway.listeners {
             let addresses =
                 [Some(owner_of(name, gateway).clone())].into_iter().chain(listener.is_shared.then_some(None));
-            addresses.for_each(|address| claims.entry(address).or_default().extend(listener.claim(&name.namespace)));
+            addresses
+                .for_each(|address| claims.entry(address).or_default().extend(listener.claim_key(&name.namespace)));
         }
     }
     claims
@@ -85,15 +86,15 @@ struct ListenerCandidate<'a> {
 impl ListenerCandidate<'_> {
     /// Returns the listener's sort key; the lowest wins a conflict. `served` holds the claims already served at the
     /// address.
-    fn rank(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
+    fn precedence_key(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
         let namespace = &self.object.namespace;
-        let (claim, host) = (self.listener.claim(namespace), self.listener.claim_prefix(namespace));
+        let (claim, host) = (self.listener.claim_key(namespace), self.listener.claim_prefix(namespace));
         let is_served = served.zip(claim).is_some_and(|(served, claim)| served.contains(&claim));
         let next = served.and_then(|served| served.range(host.clone()..).next());
         (!trusted.contains(namespace), !is_served, !next.is_some_and(|claim| claim.starts_with(&host)), self.position)
     }
 
-    fn refusal(&self, reason: &str) -> StatusReason {
+    fn conflict_reason(&self, reason: &str) -> StatusReason {
         let NamespacedName { namespace, name } = self.object;
         let (kind, name) =
             name.strip_prefix(SET).map_or(("Gateway", name.trim_start_matches(ISTIO)), |name| ("ListenerSet", name));
@@ -132,7 +133,7 @@ impl ListenerCandidate<'_> {
     fn conflict_within_gateway(&self, other: &Self, trusted: &TrustedNamespaces) -> Option<StatusReason> {
         let is_below_default = self.is_catch_all(trusted) || other.is_catch_all(trusted);
         let taken = (!is_below_default && self.overlaps_foreign_hosts(other)).then_some(HOSTNAME_CONFLICT);
-        Some(self.refusal(conflict(self.listener, other.listener, false).or(taken)?))
+        Some(self.conflict_reason(conflict(self.listener, other.listener, false).or(taken)?))
     }
 
     /// Returns the refusal for `other`, a listener of another Gateway, if it conflicts with this listener at the shared
@@ -140,13 +141,13 @@ impl ListenerCandidate<'_> {
     fn conflict_at_shared_address(&self, other: &Self) -> Option<StatusReason> {
         let may_merge = self.object.namespace == other.object.namespace || self.both_have_hosts(other);
         let taken = self.overlaps_foreign_hosts(other).then_some(HOSTNAME_CONFLICT);
-        Some(self.refusal(taken.or_else(|| conflict(self.listener, other.listener, may_merge))?))
+        Some(self.conflict_reason(taken.or_else(|| conflict(self.listener, other.listener, may_merge))?))
     }
 }
 
 type Objects = Vec<(NamespacedName, IngressGateway)>;
 
-fn candidates(objects: &Objects) -> impl Iterator<Item = ListenerCandidate<'_>> {
+fn listener_candidates(objects: &Objects) -> impl Iterator<Item = ListenerCandidate<'_>> {
     objects.iter().enumerate().flat_map(|(number, (object, gateway))| {
         let served = gateway.listeners.iter().enumerate().filter(|(_, listener)| listener.protocol.is_ok());
         let owner = owner_of(object, gateway);
@@ -178,14 +179,14 @@ pub(super) fn resolve(mut objects: Objects, trusted: &TrustedNamespaces, served:
         let since = owners.get(owner_of(name, gateway)).map_or(0, |(since, _)| *since).max(gateway.since);
         (since, gateway.parent.is_some(), gateway.since, name.clone())
     });
-    refuse_unserved(&mut objects);
+    refuse_unserved_listeners(&mut objects);
 
     let mut by_owner: BTreeMap<&NamespacedName, Vec<ListenerCandidate<'_>>> = BTreeMap::new();
-    candidates(&objects).for_each(|one| by_owner.entry(one.owner).or_default().push(one));
+    listener_candidates(&objects).for_each(|one| by_owner.entry(one.owner).or_default().push(one));
     let lost = by_owner.into_iter().flat_map(|(owner, mut siblings)| {
         // The Gateway API puts a Gateway's own listeners before those of its ListenerSets.
         let served = served.get(&Some(owner.clone()));
-        siblings.sort_by_cached_key(|one| (one.object != owner, one.rank(trusted, served)));
+        siblings.sort_by_cached_key(|one| (one.object != owner, one.precedence_key(trusted, served)));
         refused_listeners(&siblings, |winner, one| {
             winner.conflict_within_gateway(one, trusted).filter(|_| winner.object != one.object)
         })
@@ -197,8 +198,8 @@ pub(super) fn resolve(mut objects: Objects, trusted: &TrustedNamespaces, served:
     // listeners of its object.
     objects.iter_mut().for_each(|(_, gateway)| within(gateway));
 
-    let mut shared: Vec<_> = candidates(&objects).filter(|one| one.listener.is_shared).collect();
-    shared.sort_by_cached_key(|one| one.rank(trusted, served.get(&None)));
+    let mut shared: Vec<_> = listener_candidates(&objects).filter(|one| one.listener.is_shared).collect();
+    shared.sort_by_cached_key(|one| one.precedence_key(trusted, served.get(&None)));
     let lost = refused_listeners(&shared, |winner, one| {
         winner.conflict_at_shared_address(one).filter(|_| winner.owner != one.owner)
     });
@@ -214,7 +215,7 @@ pub(super) fn resolve(mut objects: Objects, trusted: &TrustedNamespaces, served:
 }
 
 /// Marks a listener as refused if its Gateway or ListenerSet is refused, or if it exceeds the limit on ports.
-fn refuse_unserved(objects: &mut Objects) {
+fn refuse_unserved_listeners(objects: &mut Objects) {
     let wanted = objects.iter().filter(|(_, gateway)| gateway.refused.is_none()).flat_map(|(name, gateway)| {
         let served = gateway.listeners.iter().filter(|listener| listener.protocol.is_ok());
         served

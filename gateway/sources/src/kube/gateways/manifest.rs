@@ -116,7 +116,7 @@ pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
             name: if is_gateway { name } else { "" }.to_owned(),
         }
     });
-    let (infrastructure, refused) = match infrastructure(own, spec) {
+    let (infrastructure, refused) = match read_infrastructure(own, spec) {
         Ok(infrastructure) => (infrastructure, None),
         Err(refusal) => (Infrastructure::default(), Some(refusal)),
     };
@@ -143,7 +143,7 @@ pub(super) fn without_effect(spec: &Value) -> Vec<String> {
     fields.map(|field| field[1..].replace('/', ".")).chain(options).collect()
 }
 
-fn infrastructure(own: &Label, spec: &Value) -> Result<Infrastructure, StatusReason> {
+fn read_infrastructure(gateway_namespace: &Label, spec: &Value) -> Result<Infrastructure, StatusReason> {
     let address = |address: &Value| {
         let ip = address["value"].as_str().filter(|value| !value.is_empty()).map(str::parse).transpose().ok();
         let unsupported = || {
@@ -163,8 +163,8 @@ fn infrastructure(own: &Label, spec: &Value) -> Result<Infrastructure, StatusRea
         labels: texts(&given["labels"]),
         annotations: texts(&given["annotations"]),
         class_parameters: None,
-        parameters: parameters(&given["parametersRef"], Some(own.clone()))?
-            .filter(|map| map.namespace == *own)
+        parameters: parameters(&given["parametersRef"], Some(gateway_namespace.clone()))?
+            .filter(|map| map.namespace == *gateway_namespace)
             .into_iter()
             .collect(),
     })

@@ -56,7 +56,7 @@ pub(in crate::kube) struct Records {
 
 impl Allowed {
     /// Returns the chosen namespaces; `None` for all.
-    fn namespaces(&self, own: &Label, all: &NamespaceLabels) -> Option<BTreeSet<Label>> {
+    fn selected_namespaces(&self, own: &Label, all: &NamespaceLabels) -> Option<BTreeSet<Label>> {
         match self {
             Self::None => Some(BTreeSet::new()),
             Self::Same => Some([own.clone()].into()),
@@ -85,7 +85,7 @@ impl Records {
     }
 
     /// Returns the ConfigMap of a class, if it is an own one.
-    fn class(&self, name: &str) -> Option<&Result<Option<NamespacedName>, StatusReason>> {
+    fn class_config_map(&self, name: &str) -> Option<&Result<Option<NamespacedName>, StatusReason>> {
         let key = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().ok()?, name: name.to_owned() };
         match self.all.get(&(IngressKind::GatewayClass, key)) {
             Some(IngressRecord::Class(parameters)) => Some(parameters),
@@ -102,7 +102,7 @@ impl Records {
     ) -> Option<(&'a NamespacedName, &'a GatewayRecord)> {
         let name = record.gateway.parent.as_ref().unwrap_or(name);
         match self.all.get(&(IngressKind::Gateway, name.clone()))? {
-            IngressRecord::Gateway(owner) if self.class(&owner.class).is_some() => Some((name, owner)),
+            IngressRecord::Gateway(owner) if self.class_config_map(&owner.class).is_some() => Some((name, owner)),
             _ => None,
         }
     }
@@ -135,12 +135,12 @@ impl Records {
             let is_set = gateway.parent.is_some();
             let kind = if is_set { "ListenerSet" } else { "Gateway" };
             for (listener, from) in gateway.listeners.iter_mut().zip(&record.routes_from) {
-                listener.namespaces = from.namespaces(&name.namespace, namespaces);
+                listener.namespaces = from.selected_namespaces(&name.namespace, namespaces);
                 listener.is_shared = sharing != IngressSharing::Separate;
-                permit(listener, (kind, &name.namespace), grants);
-                add_frontend(listener, (owner_name, owner), grants);
+                enforce_grants(listener, (kind, &name.namespace), grants);
+                add_client_validation(listener, (owner_name, owner), grants);
             }
-            let class = self.class(&owner.class).cloned().unwrap_or(Ok(None));
+            let class = self.class_config_map(&owner.class).cloned().unwrap_or(Ok(None));
             if let Some(infrastructure) = &mut gateway.infrastructure {
                 infrastructure.class_parameters = class.clone().ok().flatten();
             }
@@ -157,16 +157,18 @@ impl Records {
             gateway.listeners.iter_mut().for_each(|listener| listener.is_shared &= !has_parameters);
             gateway.refused = owner.gateway.refused.clone().or(class.err()).or(is_apart.then(apart));
             if is_set {
-                let allowed = owner.sets_from.namespaces(&owner_name.namespace, namespaces);
-                gateway.refused =
-                    set_refusal(allowed.is_none_or(|allowed| allowed.contains(&name.namespace)), gateway.refused);
+                let allowed = owner.sets_from.selected_namespaces(&owner_name.namespace, namespaces);
+                gateway.refused = listener_set_refusal(
+                    allowed.is_none_or(|allowed| allowed.contains(&name.namespace)),
+                    gateway.refused,
+                );
             }
             gateway.infrastructure.take_if(|_| sharing == IngressSharing::Shared);
             (name.clone(), gateway)
         });
         // Add the claims recorded on the Services, so that a newly started gateway knows which listeners the other
         // gateways serve.
-        let mut served = conflicts::claims_of(before);
+        let mut served = conflicts::listener_claims(before);
         for service in self.services().iter() {
             served.entry(service.gateway.clone()).or_default().extend(service.claims.iter().cloned());
         }
@@ -174,9 +176,9 @@ impl Records {
     }
 }
 
-fn set_refusal(is_allowed: bool, of_parent: Option<StatusReason>) -> Option<StatusReason> {
+fn listener_set_refusal(is_allowed: bool, parent_refusal: Option<StatusReason>) -> Option<StatusReason> {
     if is_allowed {
-        of_parent.map(|refusal| StatusReason::new("ParentNotAccepted", refusal.message))
+        parent_refusal.map(|refusal| StatusReason::new("ParentNotAccepted", refusal.message))
     } else {
         Some(StatusReason::new("NotAllowed", "the Gateway's allowedListeners do not name this namespace".to_owned()))
     }
@@ -186,25 +188,29 @@ fn set_refusal(is_allowed: bool, of_parent: Option<StatusReason>) -> Option<Stat
 type Referrer<'a> = (&'static str, &'a Label);
 
 /// Returns the reason why an object may not be used.
-fn forbidden(
+fn reference_refusal(
     (kind, own): Referrer<'_>,
-    of: ObjectKind,
+    target_kind: ObjectKind,
     object: &NamespacedName,
     grants: &GrantRecords<'_>,
 ) -> Option<StatusReason> {
     let NamespacedName { namespace, name } = object;
     let mut there = grants.iter().filter(|(of, _)| *of == namespace);
-    let is_permitted = namespace == own || there.any(|(_, grant)| grant.permits_listeners(kind, own, of, name));
-    let message =
-        || format!("no ReferenceGrant in namespace {namespace} lets {kind}s of namespace {own} use {of:?} {name}");
+    let is_permitted =
+        namespace == own || there.any(|(_, grant)| grant.permits_listeners(kind, own, target_kind, name));
+    let message = || {
+        format!("no ReferenceGrant in namespace {namespace} lets {kind}s of namespace {own} use {target_kind:?} {name}")
+    };
     (!is_permitted).then(|| StatusReason::new("RefNotPermitted", message()))
 }
 
 /// Removes the objects of other namespaces that no ReferenceGrant permits.
-fn permit(listener: &mut IngressListener, referrer: Referrer<'_>, grants: &GrantRecords<'_>) {
+fn enforce_grants(listener: &mut IngressListener, referrer: Referrer<'_>, grants: &GrantRecords<'_>) {
     let IngressListener { secrets, unresolved, .. } = listener;
     secrets.retain(|secret| {
-        forbidden(referrer, ObjectKind::Secret, secret, grants).map(|refusal| *unresolved = Some(refusal)).is_none()
+        reference_refusal(referrer, ObjectKind::Secret, secret, grants)
+            .map(|refusal| *unresolved = Some(refusal))
+            .is_none()
     });
     permit_authorities(listener, referrer, grants);
 }
@@ -217,12 +223,12 @@ fn permit_authorities(
     let Some(clients) = clients else { return };
     clients.authorities.retain(|authority| {
         let kind = if matches!(authority, CaBundleRef::Secret(_)) { ObjectKind::Secret } else { ObjectKind::ConfigMap };
-        forbidden(referrer, kind, authority.name(), grants).map(|refusal| *unresolved = Some(refusal)).is_none()
+        reference_refusal(referrer, kind, authority.name(), grants).map(|refusal| *unresolved = Some(refusal)).is_none()
     });
 }
 
 /// Gives a listener the check of clients that its Gateway has for the port.
-fn add_frontend(
+fn add_client_validation(
     listener: &mut IngressListener,
     (name, owner): (&NamespacedName, &GatewayRecord),
     grants: &GrantRecords<'_>,

@@ -30,7 +30,7 @@ fn records(objects: &[Value], sharing: Option<IngressSharing>) -> Records {
         object["metadata"]["creationTimestamp"] = format!("2026-01-0{day}T00:00:00Z").into();
         let object = serde_json::from_value(object).expect("an object");
         let name = part.name(&object)?;
-        Some(((part, name.clone()), part.read(&name, &object)?))
+        Some(((part, name.clone()), part.read_record(&name, &object)?))
     });
     Records { sharing, all: all.collect() }
 }
@@ -140,7 +140,7 @@ fn editing_older_gateway_cannot_take_host_or_port_of_another_namespace() {
             let after = settled(&edited, &before);
             assert_eq!([reasons(&after)[0], reasons(&after)[2]], ["ok"; 2], "{more}");
             // A restarted gateway has no previous state, and reads the claims from the Services' annotations.
-            for (gateway, claims) in claims_of(&after) {
+            for (gateway, claims) in listener_claims(&after) {
                 let name = gateway.as_ref().map_or(SHARED_SERVICE.to_owned(), |gateway| gateway.namespace.to_string());
                 let mut service = object("Service", &format!("isthmus-system/{name}"), json!({}));
                 let serves = gateway.map_or("all".to_owned(), |gateway| gateway.to_string());

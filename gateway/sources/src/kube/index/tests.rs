@@ -11,7 +11,7 @@ use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::kube::watch::read_custom;
+use crate::kube::watch::read_custom_object;
 use crate::object::CATALOG_KINDS;
 use crate::object::{ExportRecord, ReadOptions, endpoint_slice, service};
 
@@ -69,12 +69,12 @@ fn created(object: &Value, namespace: &str, day: u8, options: &ReadOptions) -> I
     let Some(kind) = kind_of(&object) else {
         let part =
             IngressKind::ALL.into_iter().find(|part| object["kind"] == format!("{part:?}")).expect("of the ingress");
-        return part.change(Event::Apply(from(object))).expect("it has a name");
+        return part.index_update_for(Event::Apply(from(object))).expect("it has a name");
     };
     let object: DynamicObject = from(object);
     let name = object.metadata.name.clone().expect("it has a name");
     let key = ObjectKey { kind, namespace: namespace.parse().expect("valid"), name };
-    let reading = read_custom(&key, &object, options);
+    let reading = read_custom_object(&key, &object, options);
     IndexUpdate::Object(key, Box::new(reading))
 }
 

@@ -107,17 +107,17 @@ pub(super) struct RuleReader<'a> {
 
 impl RuleReader<'_> {
     /// Reads a rule. Returns `None` if it can never match.
-    pub(super) fn rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<AuthzRule> {
+    pub(super) fn read_rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<AuthzRule> {
         self.known(&unknown).ok()?;
         let (has_from, has_to) = (!from.is_empty(), !to.is_empty());
-        let from: Vec<AuthzSource> = from.into_iter().filter_map(|from| self.source(from).ok()).collect();
-        let to: Vec<AuthzOperation> = to.into_iter().filter_map(|to| self.operation(to).ok()).collect();
-        let when = when.into_iter().map(|when| self.condition(when)).collect::<Result<Vec<_>, Never>>().ok()?;
+        let from: Vec<AuthzSource> = from.into_iter().filter_map(|from| self.read_source(from).ok()).collect();
+        let to: Vec<AuthzOperation> = to.into_iter().filter_map(|to| self.read_operation(to).ok()).collect();
+        let when = when.into_iter().map(|when| self.read_condition(when)).collect::<Result<Vec<_>, Never>>().ok()?;
         let may_hold = from.is_empty() != has_from && to.is_empty() != has_to;
         may_hold.then(|| AuthzRule { from, to, when: when.into_iter().flatten().collect() })
     }
 
-    fn source(&mut self, FromSpec { source, unknown }: FromSpec) -> Result<AuthzSource, Never> {
+    fn read_source(&mut self, FromSpec { source, unknown }: FromSpec) -> Result<AuthzSource, Never> {
         self.known(&unknown)?;
         let source = source.unwrap_or_default();
         self.known(&source.unknown)?;
@@ -196,7 +196,7 @@ impl RuleReader<'_> {
         })
     }
 
-    fn operation(&mut self, ToSpec { operation, unknown }: ToSpec) -> Result<AuthzOperation, Never> {
+    fn read_operation(&mut self, ToSpec { operation, unknown }: ToSpec) -> Result<AuthzOperation, Never> {
         self.known(&unknown)?;
         let operation = operation.unwrap_or_default();
         self.known(&operation.unknown)?;
@@ -214,7 +214,7 @@ impl RuleReader<'_> {
     }
 
     /// Reads a condition of `when`. Returns `None` if the condition is unknown and is treated as always matching.
-    fn condition(&mut self, when: WhenSpec) -> Result<Option<AuthzCondition>, Never> {
+    fn read_condition(&mut self, when: WhenSpec) -> Result<Option<AuthzCondition>, Never> {
         let WhenSpec { key, values, not_values, unknown } = when;
         self.known(&unknown)?;
         if values.is_empty() && not_values.is_empty() {
@@ -246,7 +246,7 @@ impl RuleReader<'_> {
                 ..AuthzOperation::default()
             })),
             "destination.ip" => Some(AuthzCondition::Destination(self.values(of, not, network)?)),
-            _ => match property(&key) {
+            _ => match attribute_for_key(&key) {
                 Some(property) => Some(AuthzCondition::Text(property, self.values(of, not, Pattern::of_texts)?)),
                 None => {
                     self.unsupported(&key, &format!("the condition {key:?}"))?;
@@ -301,7 +301,7 @@ impl RuleReader<'_> {
 }
 
 /// Returns the request property that a key of `when` names.
-fn property(key: &str) -> Option<AuthzAttribute> {
+fn attribute_for_key(key: &str) -> Option<AuthzAttribute> {
     let claim = |name: &str| Some(AuthzAttribute::Claim(vec![name.to_owned()]));
     match key {
         "connection.sni" => Some(AuthzAttribute::ServerName),

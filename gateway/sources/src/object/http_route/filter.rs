@@ -11,7 +11,7 @@ use isthmus_model::rules::http::{
 
 use super::super::FieldError;
 use super::manifest::{Fraction, MirrorSpec, Modifier, NamedValue, PathModifier, RedirectSpec, RouteFilterSpec};
-use super::{at_most, backend, checked, cors, external_auth};
+use super::{at_most, checked, cors, external_auth, read_backend};
 
 /// Applies filters to a rule.
 pub(super) fn apply(
@@ -20,7 +20,7 @@ pub(super) fn apply(
     rule: &mut RouteRule,
     warnings: &mut Vec<FieldError>,
 ) -> Result<(), FieldError> {
-    let kinds = each_once(&filters)?;
+    let kinds = check_unique_types(&filters)?;
     for filter in filters {
         match filter {
             RouteFilterSpec::RequestHeaderModifier { request_header_modifier: spec } => {
@@ -43,7 +43,7 @@ pub(super) fn apply(
                 rule.rewrite = spec.path.map(rewritten).transpose()?;
             }
             RouteFilterSpec::RequestMirror { request_mirror: spec } => {
-                rule.mirrors.push(mirror(spec, namespace, warnings)?)
+                rule.mirrors.push(read_mirror(spec, namespace, warnings)?)
             }
             RouteFilterSpec::Cors { cors: spec } => rule.cors = Some(Arc::new(cors::read(spec)?)),
             RouteFilterSpec::ExternalAuth { external_auth: spec } => {
@@ -63,7 +63,7 @@ pub(super) fn apply(
 }
 
 /// Returns the filter types. Each may occur only once, except `RequestMirror`.
-fn each_once(filters: &[RouteFilterSpec]) -> Result<BTreeSet<&'static str>, FieldError> {
+fn check_unique_types(filters: &[RouteFilterSpec]) -> Result<BTreeSet<&'static str>, FieldError> {
     let mut kinds = BTreeSet::new();
     match filters.iter().map(RouteFilterSpec::name).find(|kind| !kinds.insert(*kind) && *kind != "RequestMirror") {
         Some(twice) => Err(FieldError::about(twice, format!("filters: {twice} is there twice"))),
@@ -72,8 +72,8 @@ fn each_once(filters: &[RouteFilterSpec]) -> Result<BTreeSet<&'static str>, Fiel
 }
 
 /// Returns the header changes that a backend's filters make.
-pub(super) fn of_backend(filters: Vec<RouteFilterSpec>) -> Result<Option<BackendHeaders>, FieldError> {
-    each_once(&filters)?;
+pub(super) fn read_backend_filters(filters: Vec<RouteFilterSpec>) -> Result<Option<BackendHeaders>, FieldError> {
+    check_unique_types(&filters)?;
     let mut headers = BackendHeaders::default();
     for filter in filters {
         match filter {
@@ -96,7 +96,11 @@ pub(super) fn of_backend(filters: Vec<RouteFilterSpec>) -> Result<Option<Backend
 }
 
 /// Reads a mirror backend. Its weight is the share of requests that are mirrored.
-fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<RouteBackend, FieldError> {
+fn read_mirror(
+    spec: MirrorSpec,
+    namespace: &Label,
+    warnings: &mut Vec<FieldError>,
+) -> Result<RouteBackend, FieldError> {
     let MirrorSpec { backend_ref, percent, fraction } = spec;
     if backend_ref.weight.is_some() || !backend_ref.filters.is_empty() {
         let reason = "requestMirror.backendRef has neither weight nor filters: use requestMirror.percent";
@@ -118,11 +122,11 @@ fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -
             format!("requestMirror: {part} of {whole} is not a valid share: use 0 to 100 percent"),
         ));
     };
-    Ok(backend(backend_ref, namespace, share, "it gets no copies of requests", warnings))
+    Ok(read_backend(backend_ref, namespace, share, "it gets no copies of requests", warnings))
 }
 
 /// Reads a header to set or add.
-fn written(spec: NamedValue, field: &str) -> Result<HeaderField, FieldError> {
+fn read_header(spec: NamedValue, field: &str) -> Result<HeaderField, FieldError> {
     let NamedValue { r#type, name, value } = spec;
     if r#type.is_some() {
         return Err(FieldError::about(&name, format!("{field}: {name:?} is written as it is: it has no type")));
@@ -134,7 +138,7 @@ fn written(spec: NamedValue, field: &str) -> Result<HeaderField, FieldError> {
 
 fn change(spec: Modifier, field: &str) -> Result<HeaderChange, FieldError> {
     at_most(field, spec.set.len() + spec.add.len() + spec.remove.len(), CHANGES_MAX)?;
-    let fields = |all: Vec<NamedValue>| all.into_iter().map(|one| written(one, field)).collect::<Result<_, _>>();
+    let fields = |all: Vec<NamedValue>| all.into_iter().map(|one| read_header(one, field)).collect::<Result<_, _>>();
     let remove = spec.remove.iter().map(|name| checked(field, name, valid::writable(name)));
     let remove = remove.collect::<Result<_, _>>()?;
     Ok(HeaderChange { set: fields(spec.set)?, add: fields(spec.add)?, remove, has_variables: false })

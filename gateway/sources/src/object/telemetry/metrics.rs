@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::rules::telemetry::{METRICS, MetricRule, PerSide, REMOVED_LABELS_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::{TelemetryMode, TelemetryProviderRef, sides};
+use super::{TelemetryMode, TelemetryProviderRef, selected_sides};
 use crate::object::FieldError;
 
 const ALL: &str = "ALL_METRICS";
@@ -73,7 +73,7 @@ pub(super) fn read(specs: Vec<MetricsSpec>, warnings: &mut Vec<FieldError>) -> P
                 warnings.push(FieldError::about(name, reason));
             }
             let removed = removed(tag_overrides, warnings);
-            for side in sides(mode, &mut rules) {
+            for side in selected_sides(mode, &mut rules) {
                 let rule = |metric: &&str| MetricRule {
                     metric: (*metric).to_owned(),
                     is_disabled: disabled,

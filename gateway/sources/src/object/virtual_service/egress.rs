@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use isthmus_model::rules::http::{ConnectionRule, Match, RouteAction, RouteRule, VIRTUAL_RULES_MAX};
 
-use super::merge::merged;
+use super::merge::merge_rules;
 
 /// Whether a rule forwards only to Istio's egress gateway, which its installers call `istio-egress` or
 /// `istio-egressgateway`.
-pub(super) fn leads_there(rule: &RouteRule) -> bool {
+pub(super) fn targets_egress_gateway(rule: &RouteRule) -> bool {
     let RouteAction::Forward(backends) = &rule.action else { return false };
     !backends.is_empty()
         && backends.iter().all(|one| {
@@ -21,13 +21,13 @@ pub(super) fn leads_there(rule: &RouteRule) -> bool {
 }
 
 /// Returns the sidecars' rules, with the gateway's in place of those that lead to it.
-pub(super) fn requests(of_sidecars: &[RouteRule], of_gateway: &[RouteRule]) -> Arc<[RouteRule]> {
+pub(super) fn inline_gateway_rules(sidecar_rules: &[RouteRule], gateway_rules: &[RouteRule]) -> Arc<[RouteRule]> {
     let at_any_port = |rule: &RouteRule| {
         let matches = rule.matches.iter().map(|one| Match { port: None, ..one.clone() });
         RouteRule { matches: matches.collect(), ..rule.clone() }
     };
-    let rules = of_sidecars.iter().flat_map(|rule| match leads_there(rule) {
-        true => of_gateway.iter().filter_map(|next| merged(rule, &at_any_port(next))).collect(),
+    let rules = sidecar_rules.iter().flat_map(|rule| match targets_egress_gateway(rule) {
+        true => gateway_rules.iter().filter_map(|next| merge_rules(rule, &at_any_port(next))).collect(),
         false => vec![rule.clone()],
     });
     rules.take(VIRTUAL_RULES_MAX).collect()
@@ -41,7 +41,7 @@ pub(super) fn connection(own: ConnectionRule, of_gateway: &[ConnectionRule]) -> 
             || next.hosts.iter().any(|host| own.hosts.iter().any(|one| one.intersection(host).is_some()))
     };
     match of_gateway.iter().find(overlaps) {
-        Some(next) => ConnectionRule { rules: requests(&own.rules, &next.rules), ..own },
+        Some(next) => ConnectionRule { rules: inline_gateway_rules(&own.rules, &next.rules), ..own },
         None => own,
     }
 }

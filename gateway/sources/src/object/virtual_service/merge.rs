@@ -6,7 +6,7 @@ use isthmus_model::rules::http::{
 
 /// Returns the rule for the requests that match both. `inner` has precedence in each setting. `None` if one of its matches
 /// conflicts with all of `outer`.
-pub(crate) fn merged(outer: &RouteRule, inner: &RouteRule) -> Option<RouteRule> {
+pub(crate) fn merge_rules(outer: &RouteRule, inner: &RouteRule) -> Option<RouteRule> {
     let mut matches = Vec::new();
     for one in &inner.matches {
         let before = matches.len();
@@ -54,12 +54,12 @@ fn both(outer: &Match, inner: &Match) -> Option<Match> {
     };
     Some(Match {
         path: path.clone(),
-        method: agreed(outer.method.clone(), inner.method.clone()).ok()?,
+        method: merge_value(outer.method.clone(), inner.method.clone()).ok()?,
         headers: all(&outer.headers, &inner.headers)?,
         query: all(&outer.query, &inner.query)?,
         without: all(&outer.without, &inner.without)?,
-        port: agreed(outer.port, inner.port).ok()?,
-        callers: agreed(outer.callers.clone(), inner.callers.clone()).ok()?,
+        port: merge_value(outer.port, inner.port).ok()?,
+        callers: merge_value(outer.callers.clone(), inner.callers.clone()).ok()?,
     })
 }
 
@@ -67,7 +67,7 @@ fn both(outer: &Match, inner: &Match) -> Option<Match> {
 struct ValueConflict;
 
 /// Returns the value that either match has.
-fn agreed<T: PartialEq>(outer: Option<T>, inner: Option<T>) -> Result<Option<T>, ValueConflict> {
+fn merge_value<T: PartialEq>(outer: Option<T>, inner: Option<T>) -> Result<Option<T>, ValueConflict> {
     match (outer, inner) {
         (Some(outer), Some(inner)) if outer != inner => Err(ValueConflict),
         (outer, inner) => Ok(inner.or(outer)),

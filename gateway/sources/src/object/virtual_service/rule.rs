@@ -114,7 +114,7 @@ pub(super) fn read(
     let mirrors = first.into_iter().chain(spec.mirrors.into_iter().map(|spec| (spec.destination, spec.percentage)));
     let mirrors = mirrors.map(|(destination, share)| {
         let weight = share.map_or(Ok(WEIGHT_MAX), |share| share.share("mirrors.percentage"))?;
-        backend(destination, namespace, weight)
+        read_backend(destination, namespace, weight)
     });
     let mirrors = mirrors.collect::<Result<Vec<_>, _>>()?;
     at_most("mirrors", mirrors.len(), BACKENDS_MAX)?;
@@ -135,7 +135,7 @@ pub(super) fn read(
         retry: spec.retries.map(|retries| retry(retries, warnings)).transpose()?,
         cors: spec.cors_policy.map(|spec| cors(spec, warnings)).transpose()?.map(Arc::new),
         mirrors,
-        fault: spec.fault.map(fault).transpose()?.map(Arc::new),
+        fault: spec.fault.map(read_fault).transpose()?.map(Arc::new),
         delegate,
         ..RouteRule::new(matches, action)
     };
@@ -172,13 +172,13 @@ pub(super) fn forward(route: Vec<Weighted>, namespace: &Label) -> Result<Vec<Rou
         let (request, response) = headers.read()?;
         let headers = BackendHeaders { request, response };
         let headers = (headers != BackendHeaders::default()).then(|| Arc::new(headers));
-        Ok(RouteBackend { headers, ..backend(destination, namespace, weight)? })
+        Ok(RouteBackend { headers, ..read_backend(destination, namespace, weight)? })
     });
     backends.collect()
 }
 
 /// Returns the backend for a destination: a Service, or an external host.
-fn backend(spec: DestinationSpec, namespace: &Label, weight: u32) -> Result<RouteBackend, FieldError> {
+fn read_backend(spec: DestinationSpec, namespace: &Label, weight: u32) -> Result<RouteBackend, FieldError> {
     let DestinationSpec { host, subset, port } = spec;
     let port = port.map_or(CALLED_PORT, |port| port.number);
     let backend = match (service_of(&host, namespace), host.to_ascii_lowercase().parse()) {
@@ -285,7 +285,7 @@ fn retry(spec: RetrySpec, warnings: &mut Vec<FieldError>) -> Result<Retry, Field
     Ok(Retry { attempts: spec.attempts.min(RETRIES_MAX), codes, grpc_codes, pause })
 }
 
-fn fault(spec: FaultSpec) -> Result<FaultInjection, FieldError> {
+fn read_fault(spec: FaultSpec) -> Result<FaultInjection, FieldError> {
     let share = |field, share: Option<Percent>| share.map_or(Ok(0), |share| share.share(field));
     let delay = |DelaySpec { fixed_delay, exponential_delay, percentage, percent }| {
         let Some(fixed) = fixed_delay.filter(|_| exponential_delay.is_none()) else {

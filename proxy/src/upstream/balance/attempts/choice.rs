@@ -135,7 +135,7 @@ pub(crate) struct BalancerContext<'a> {
 impl Destinations<'_> {
     pub(super) fn pick_first(&self, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, service, port, .. } = *self;
-        if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_at(service, port, key, now)) {
+        if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_by_key(service, port, key, now)) {
             return Some(preferred);
         }
         let kept = match call.affinity {
@@ -158,16 +158,18 @@ impl Destinations<'_> {
         self.pick_from(&self.current_service(), tried, Instant::now())
     }
 
-    pub(super) fn pick_at(&self, key: &UpstreamKey) -> Option<Pick> {
-        self.traffic.pick_at(&self.current_service(), self.port, key, Instant::now())
+    pub(super) fn pick_by_key(&self, key: &UpstreamKey) -> Option<Pick> {
+        self.traffic.pick_by_key(&self.current_service(), self.port, key, Instant::now())
     }
 
     /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
     fn pick_from(&self, service: &Arc<Service>, tried: &TriedDestinations, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, sessions, port, .. } = *self;
         let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
-        let readiness =
-            pick.key().is_remote_sidecar().then(|| sessions.readiness(&pick.destination, pick.key(), &service.name));
+        let readiness = pick
+            .key()
+            .is_remote_sidecar()
+            .then(|| sessions.session_readiness(&pick.destination, pick.key(), &service.name));
         let Some(SessionReadiness::Others(mut open, opening)) = readiness else { return Some(pick) };
         open.retain(|other| !tried.contains(other));
         let Some(instead) = traffic.pick_open(service, port, &pick, &open, balancer.random(), now) else {
@@ -210,7 +212,7 @@ impl Destinations<'_> {
                 let (since, suspicion) =
                     ((callee.key.address() == suspect.address()).then_some(since), Suspicion::default());
                 let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
-                let first = suspicion.watch(alive.as_mut(), None).await;
+                let first = suspicion.watch_attempt(alive.as_mut(), None).await;
                 if !matches!(first, WatchOutcome::Ended(true)) && callee.key != suspect {
                     wants_next.notify_one();
                 }
@@ -219,7 +221,7 @@ impl Destinations<'_> {
             is_alive.then_some(pick)
         };
         let (mut avoided, mut probes) = (tried.clone(), FuturesUnordered::new());
-        let mut next = self.pick_at(suspect).or_else(|| self.pick_other(tried, since));
+        let mut next = self.pick_by_key(suspect).or_else(|| self.pick_other(tried, since));
         loop {
             if let Some(pick) = next.take() {
                 // The suspect is already overdue, so probe the next destination at once.

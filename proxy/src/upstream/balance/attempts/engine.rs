@@ -35,7 +35,7 @@ pub(crate) enum RetrySafety {
 }
 
 impl RetrySafety {
-    pub(crate) fn of(method: &Method) -> Self {
+    pub(crate) fn from_method(method: &Method) -> Self {
         match method {
             _ if method.is_safe() => Self::Safe,
             _ if method.is_idempotent() => Self::Idempotent,
@@ -155,7 +155,7 @@ impl<'a> Engine<'a> {
                 .backoff(self.attempts - 1, RetryCost::SpareRetry, &mut inputs)
                 .map_or(AttemptCommand::Fail, |at| AttemptCommand::Revisit(Some(at))),
             AttemptEvent::Overdue { grave_at, is_sent, has_alternative } => {
-                self.while_overdue(grave_at, is_sent, has_alternative, &mut inputs)
+                self.handle_overdue(grave_at, is_sent, has_alternative, &mut inputs)
             }
         };
         match command {
@@ -207,7 +207,7 @@ impl<'a> Engine<'a> {
             .map_or(AttemptCommand::Fail, |at| AttemptCommand::Send(Some(at)))
     }
 
-    fn while_overdue(
+    fn handle_overdue(
         &mut self,
         grave_at: Instant,
         is_sent: bool,
@@ -318,7 +318,7 @@ mod tests {
         let (start, has, budget) = (Instant::now(), |word| call.contains(word), RetryBudget::default());
         let (grave_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("grave").into()));
         let method = call.split(' ').next().and_then(|method| method.parse().ok()).expect("a method");
-        let safety = if has("connection") { RetrySafety::Connection } else { RetrySafety::of(&method) };
+        let safety = if has("connection") { RetrySafety::Connection } else { RetrySafety::from_method(&method) };
         let attempts = call.split_once('=').map(|(_, attempts)| attempts.parse().expect("a number"));
         let retry = attempts.map(|attempts| Retry {
             attempts,

@@ -42,7 +42,7 @@ async fn run_failing_get(
         (Attempts::new(destinations, BalancerContext::default(), None, rules), Default::default());
     let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&suspicions));
     let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
-    while let Some((pick, _)) = attempts.next(&mut hedged, start).await {
+    while let Some((pick, _)) = attempts.next_result(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
         let (delivery, after) = fails(ip.octets()[3]);
         sleep(after).await;
@@ -158,7 +158,7 @@ async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
             Default::default(),
         );
         let start = |pick, _| std::future::ready((pick, Ok::<(), ()>(())));
-        let (pick, _) = attempts.next(&mut HedgeState::new(&suspicions), start).await.expect("an attempt");
+        let (pick, _) = attempts.next_result(&mut HedgeState::new(&suspicions), start).await.expect("an attempt");
         attempts.record_ending(&pick, ending);
     }
     assert_eq!(balancer.ejections(Instant::now()).len(), 1);

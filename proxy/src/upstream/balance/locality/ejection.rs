@@ -22,7 +22,7 @@ pub(super) enum EjectionLimit {
 }
 
 impl EjectionLimit {
-    pub(super) fn of(service: &Service, port: u16) -> Self {
+    pub(super) fn for_service_port(service: &Service, port: u16) -> Self {
         if scope::has_priorities(service, port) && !service.traffic_policy(port).outliers.is_stated {
             Self::OnlyDead
         } else if service.steering().is_none() && scope::service_to_compare(service, port).is_some() {

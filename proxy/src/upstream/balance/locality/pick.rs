@@ -124,7 +124,7 @@ impl Pick {
     pub(crate) fn record_response_start(&mut self, now: Instant) {
         self.record_alive_with_latency(OutlierRecord::record_response_start, now);
         self.eject_suspect_if_hung(now);
-        self.header_latency_secs = self.is_timed.then(|| self.waited(now).as_secs_f32());
+        self.header_latency_secs = self.is_timed.then(|| self.time_waited(now).as_secs_f32());
         (self.is_timed, self.suspect) = (false, None);
     }
 
@@ -158,7 +158,7 @@ impl Pick {
 
     fn record_alive_with_latency(&self, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
         if self.is_timed {
-            self.target().record_latency(self.waited(now), now);
+            self.target().record_latency(self.time_waited(now), now);
         }
         self.record_alive(change, now);
     }
@@ -177,14 +177,14 @@ impl Pick {
         }
     }
 
-    fn waited(&self, now: Instant) -> Duration {
+    fn time_waited(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.waiting_since)
     }
 
     fn eject_suspect_if_hung(&self, now: Instant) {
         if let Some(suspect) = &self.suspect {
             self.update_outlier_record(suspect, &"it hangs", |record| {
-                record.record_probe(self.waited(now), &self.policy.outliers, now)
+                record.record_probe(self.time_waited(now), &self.policy.outliers, now)
             });
         }
     }
@@ -224,7 +224,7 @@ impl Pick {
                 if is_stream { Some(CallOutcome::Answered(None)) } else { ending.comparison_outcome(took, waited) };
             outcome.into_iter().for_each(|outcome| self.record_in_comparison(since, outcome, now));
         }
-        match ending.verdict() {
+        match ending.health_outcome() {
             HealthOutcome::Healthy => self.record_success(now),
             // Ignore the latency: a refusal is fast even for calls that would otherwise wait.
             HealthOutcome::Declined => {
@@ -233,7 +233,7 @@ impl Pick {
             }
             HealthOutcome::Failed(failure) => self.record_failure(failure, now),
             HealthOutcome::Unanswered(kind) => {
-                let (target, waited) = (self.target(), self.waited(now));
+                let (target, waited) = (self.target(), self.time_waited(now));
                 let since = now.checked_sub(waited.min(target.time_since_response(now))).unwrap_or(now);
                 let policy = &self.policy.outliers;
                 self.update_outlier_record(target, &"it hangs", |record| {

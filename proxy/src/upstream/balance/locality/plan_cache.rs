@@ -48,19 +48,25 @@ pub(super) struct CachedPlan {
 }
 
 impl CachedPlan {
-    pub(super) fn pick(&self, traffic: &Arc<PortBalancer>, proximity: Proximity, of: &Candidate, now: Instant) -> Pick {
-        Pick::new(traffic, &self.policy, self.ejection_limit, proximity, of, now)
+    pub(super) fn new_pick(
+        &self,
+        traffic: &Arc<PortBalancer>,
+        proximity: Proximity,
+        candidate: &Candidate,
+        now: Instant,
+    ) -> Pick {
+        Pick::new(traffic, &self.policy, self.ejection_limit, proximity, candidate, now)
     }
 
     /// Returns the destinations to use if the comparison of clusters diverts this call away from `cluster`, and
     /// otherwise `None`.
-    pub(super) fn redirect(
+    pub(super) fn diverted_candidates(
         &self,
         cluster: Option<&ClusterName>,
         random: u64,
         now: Instant,
     ) -> Option<&(Proximity, Candidates)> {
-        self.receivers.get(&self.comparison.as_ref()?.redirect(cluster, random, now)?)
+        self.receivers.get(&self.comparison.as_ref()?.diversion_target(cluster, random, now)?)
     }
 
     pub(super) fn candidates(&self, level: &Priority) -> Option<&Candidates> {
@@ -79,7 +85,7 @@ struct PlanComparison {
 
 impl PortBalancer {
     /// The destinations of a level that this data plane uses.
-    fn subset(&self, all: impl Iterator<Item = Candidate>) -> Candidates {
+    fn select_subset(&self, all: impl Iterator<Item = Candidate>) -> Candidates {
         let (mut sidecars, mut members): (Vec<_>, Vec<_>) =
             all.partition(|member| member.target.key.is_remote_sidecar());
         if sidecars.len() > REMOTE_SIDECARS_MAX {
@@ -132,7 +138,8 @@ impl PortBalancer {
         let expires: Cell<Option<Instant>> = Cell::new(None);
         // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
-        let (policy, ejection_limit) = (service.traffic_policy(port).clone(), EjectionLimit::of(service, port));
+        let (policy, ejection_limit) =
+            (service.traffic_policy(port).clone(), EjectionLimit::for_service_port(service, port));
         let is_within_cluster = ejection_limit == EjectionLimit::WithinCluster;
         let is_usable = |key: UpstreamKey| {
             let target = self.target_state(key, now, !is_first);
@@ -157,7 +164,7 @@ impl PortBalancer {
                     .and_then(|compared| compared.groups.get(&destination.cluster().cloned()).cloned()),
                 ..self.new_candidate(destination, port, now)
             });
-            self.subset(all.filter(|one| !(is_within_cluster && one.target.is_ejected_for_errors(now))))
+            self.select_subset(all.filter(|one| !(is_within_cluster && one.target.is_ejected_for_errors(now))))
         };
         let receivers = compared.iter().flat_map(|compared| &compared.receivers).filter_map(|group| {
             let is_member = |destination: &&Upstream| destination.cluster() == group.as_ref();
@@ -217,7 +224,7 @@ impl PortBalancer {
                 false,
             ));
         }
-        let receivers = scope::receivers(service, port, plan);
+        let receivers = scope::shift_targets(service, port, plan);
         let exists = |group: &Group| {
             group.as_ref().is_none_or(|name| service.remotes.iter().any(|remote| remote.cluster.name == *name))
         };

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::super::tests::{PORT, remote, service};
 use super::super::{LocalityPlan, deciding_rule, plan};
 use super::*;
-use crate::decision::comparison::scope::standbys;
+use crate::decision::comparison::scope::standby_groups;
 use crate::health::Reach;
 use crate::name::locality::Proximity;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
@@ -64,7 +64,7 @@ fn shares(service: &Service) -> [u32; 4] {
 
 #[test]
 fn cluster_is_no_longer_a_standby_after_failover_to_it() {
-    let avoided = |ready| standbys(&steered_service([1, 2, 3, 3].map(priority), ready), PORT, None);
+    let avoided = |ready| standby_groups(&steered_service([1, 2, 3, 3].map(priority), ready), PORT, None);
     assert_eq!(avoided(ALL_READY), ["c1", "c2", "c3"].map(|name| name.parse().ok()));
     assert_eq!(avoided([0, 4, 4, 4]), ["c2", "c3"].map(|name| name.parse().ok()));
 }

@@ -134,7 +134,7 @@ fn clients_of_another_namespace_follow_its_routes() {
         routes.insert(name, Arc::new(for_service(port, all(service))));
     }
     let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
-    let own = routes.by_namespace(&name, &[port(80), port(81)]);
+    let own = routes.routes_by_namespace(&name, &[port(80), port(81)]);
     let asked = |routes: &ServiceRoutes| [80, 81].map(|port| routed_backend(routes, port, &get("/")));
     assert_eq!(asked(&routes.routes_for(&name, &[], None)), ["for-all"; 2]);
     let own: Vec<_> = own.iter().map(|(namespace, routes)| (namespace.as_str(), asked(routes))).collect();
@@ -151,7 +151,7 @@ fn a_route_may_be_for_some_namespaces_only() {
     let routes = all(vec![route("for-shop", Some("shop")), route("for-books", Some("books")), route("for-all", None)]);
     let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
     assert_eq!(routed_backend(&routes.routes_for(&name, &[], None), 80, &get("/")), "for-all");
-    let own = routes.by_namespace(&name, &[ServicePort { port: 80, name: None, protocol: AppProtocol::Http }]);
+    let own = routes.routes_by_namespace(&name, &[ServicePort { port: 80, name: None, protocol: AppProtocol::Http }]);
     let own: Vec<_> =
         own.iter().map(|(namespace, of)| (namespace.as_str(), routed_backend(of, 80, &get("/")))).collect();
     assert_eq!(own, [("books", "for-books".to_owned()), ("shop", "for-shop".to_owned())]);
@@ -184,10 +184,10 @@ fn connections_follow_the_most_special_name() {
         (443, None, "all"),
         (5432, None, "bytes"),
     ] {
-        let found = routes.find_connection(port, name).and_then(|rule| rule.pick_backend(0));
+        let found = routes.find_connection_rule(port, name).and_then(|rule| rule.pick_backend(0));
         assert_eq!(found.map(|backend| backend.service.name.as_str()), Some(expected), "{name:?}");
     }
-    assert!(routes.find_connection(80, None).is_none());
+    assert!(routes.find_connection_rule(80, None).is_none());
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_route_may_have_rules_for_connections_too() {
     {
         assert_eq!(routes.for_connections(port, protocol), expected, "{port} {protocol:?}");
     }
-    assert!(routes.find_connection(5432, None).is_some());
+    assert!(routes.find_connection_rule(5432, None).is_some());
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn routes_of_two_namespaces_are_no_more_than_a_sidecar_takes() {
         let mut routes = all(vec![for_service(None, matches(of_all))]);
         let name = RouteName::try_from("HTTPRoute books/own".to_owned()).expect("valid");
         routes.insert(name, Arc::new(for_service(Some(1), matches(400))));
-        let own = ByService::from_catalog(&routes).by_namespace(&service_name(SERVICE), &ports);
+        let own = ByService::from_catalog(&routes).routes_by_namespace(&service_name(SERVICE), &ports);
         let own = own.values().next().expect("one").routes();
         assert_eq!(own.iter().map(|route| route.ports.len()).collect::<Vec<_>>(), expected, "{of_all}");
         assert!(ServiceRoutes::new(own.to_vec()).is_ok());

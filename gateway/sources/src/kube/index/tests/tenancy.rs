@@ -79,7 +79,7 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
         .iter()
         .filter(|(name, _)| name.gateway.as_ref().is_some_and(|own| own.namespace == workload.namespace));
     let tables = own.filter_map(|(_, port)| Some(&port.chain_for_host(HOST)?.routes)).chain([&view.routes]);
-    let passed: Vec<_> = tables.filter_map(|routes| routes.find_connection(HOST)).collect();
+    let passed: Vec<_> = tables.filter_map(|routes| routes.find_passthrough_rule(HOST)).collect();
     vec![at_workload, format!("{at_ingress:?} {:?}", passed), format!("{outside:?}"), format!("{called:?}")]
 }
 
