@@ -318,7 +318,7 @@ async fn apply_step(
 }
 
 /// Whether all learners that `step` promotes have responded within `response_window`. Triggers a heartbeat to learners
-/// whose heartbeats were skipped.
+/// whose heartbeats were skipped. A change of the voters also waits for a removal that would take its majority.
 async fn is_ready_for(step: &MembershipStep, local: &Local, dialer: &Dialer, response_window: Duration) -> bool {
     let MembershipStep::SetVoters(wanted) = step else { return true };
     let (members, mut is_ready) = (local.raft.metrics().borrow().membership_config.clone(), true);
@@ -333,7 +333,7 @@ async fn is_ready_for(step: &MembershipStep, local: &Local, dialer: &Dialer, res
         // Fails only when the replica has stopped, which its status reports.
         let _ = local.raft.trigger().heartbeat().await;
     }
-    is_ready
+    is_ready && local.resignations.begin_voter_change(wanted)
 }
 
 /// Reconciles the Raft membership until shutdown.
@@ -345,8 +345,9 @@ pub(crate) async fn reconcile_membership(
     shutdown: CancellationToken,
 ) {
     let (metrics, mut state) = (local.raft.metrics(), local.raft.server_metrics());
-    // Reset the leader state in `clocks`, which survives a takeover: this Raft instance has not led yet.
+    // Reset the leader state, which survives a takeover: this Raft instance has not led yet.
     local.clocks.record_leading(false);
+    local.resignations.end_voter_change();
     let patience = MemberTimeouts { replace_after: voting.replace_after, lately: response_window };
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
@@ -363,6 +364,8 @@ pub(crate) async fn reconcile_membership(
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
             local.clocks.record_leading(leads);
+            // Until a new leader has applied an entry of its own term, its registry may lack a removal that it inherited.
+            let is_current = metrics.last_applied.is_some_and(|applied| applied.leader_id.term == metrics.current_term);
             leads.then(|| MembershipView::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(
                 |mut view| {
                     if registry.roles().is_none() {
@@ -370,11 +373,10 @@ pub(crate) async fn reconcile_membership(
                         let is_relayed = |peer: &RaftPeer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
                         view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
                     }
-                    next_step(
-                        &members(),
-                        &VoterEligibility::from_registry(&registry, &view, &local.protocols, voting.voters_max),
-                        &view,
-                    )
+                    let eligibility =
+                        VoterEligibility::from_registry(&registry, &view, &local.protocols, voting.voters_max);
+                    next_step(&members(), &eligibility, &view)
+                        .filter(|step| is_current || !matches!(step, MembershipStep::SetVoters(_)))
                 },
             )
         };
@@ -382,7 +384,9 @@ pub(crate) async fn reconcile_membership(
             && is_ready_for(&step, &local, &dialer, response_window).await
         {
             let about = format!("{step:?}");
-            let failure = match tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await {
+            let applied = tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await;
+            local.resignations.end_voter_change();
+            let failure = match applied {
                 Ok(Ok(())) => {
                     tracing::info!(step = about, "changed the registry's replicas");
                     (failed, changed_at) = (None, Instant::now());

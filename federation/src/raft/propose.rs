@@ -5,6 +5,7 @@
 //!
 //! A caller reads its own confirmed writes from the local replica, unless that replica is cut off from the leader.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use isthmus_identity::sha256;
@@ -20,7 +21,6 @@ use isthmus_wire::peer::propose_reply::Result as ReplyResult;
 use isthmus_wire::peer::registry_client::RegistryClient;
 use isthmus_wire::peer::registry_server;
 use isthmus_wire::peer::{ProposeReply, ProposeRequest};
-use openraft::Membership;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -35,7 +35,6 @@ use super::types::Raft;
 use super::writer::{WriteOutcome, Writer};
 use crate::rpc::caller;
 use crate::rpc::dial::Dialer;
-use crate::rpc::peer::RaftPeer;
 
 /// How long a write may look for a leader and a quorum. Longer than two elections on a slow WAN.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -247,7 +246,7 @@ impl Local {
         {
             return ProposeOutcome::Settled(Err(refusal), 0);
         }
-        if let Some(gateways) = gateways_to_demote_first(&registry, &entry, replicas) {
+        if let Some(gateways) = self.gateways_to_demote_first(&registry, &entry) {
             gateways.into_iter().for_each(|id| self.resignations.record(Resignation::Departing, id));
             return ProposeOutcome::Failed(
                 "the gateways that this removes have not handed their votes to others yet".to_owned(),
@@ -258,6 +257,34 @@ impl Local {
             WriteOutcome::Elsewhere(leader) => ProposeOutcome::Elsewhere(leader),
             WriteOutcome::Unclear(why) => ProposeOutcome::Failed(why),
         }
+    }
+
+    /// Returns the gateways that `entry` removes, if their votes must move first: the remaining voters would have no
+    /// majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
+    fn gateways_to_demote_first(&self, registry: &Registry, entry: &RegistryEntry) -> Option<BTreeSet<NodeId>> {
+        if !matches!(
+            entry.command,
+            Command::Leave { .. }
+                | Command::Fence { .. }
+                | Command::Merge { .. }
+                | Command::RemoveGateways { .. }
+                | Command::RedeemToken { .. }
+        ) {
+            return None;
+        }
+        let mut after = registry.clone();
+        after.apply(entry).ok()?;
+        let gone: BTreeSet<NodeId> =
+            registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
+        let suits_next_voters = self.resignations.begin_removal(&gone);
+        // Read after the announcement, so that no change of the voters can fall between the two checks.
+        let config = self.raft.metrics().borrow().membership_config.clone();
+        let replicas = config.membership();
+        let keeps_quorum = suits_next_voters
+            && replicas.get_joint_config().iter().all(|voters| is_majority(voters, |voter| !gone.contains(voter)));
+        let takes_vote = matches!(entry.command, Command::RemoveGateways { .. })
+            && replicas.voter_ids().any(|voter| gone.contains(&voter));
+        (!keeps_quorum || takes_vote).then_some(gone)
     }
 
     /// Refuses to readmit a gateway whose certificate expired more than `return_within` ago. The leader enforces its
@@ -289,33 +316,6 @@ impl Local {
         }
         Ok(())
     }
-}
-
-/// Returns the gateways that `entry` removes, if their votes must move first: the remaining voters would have no
-/// majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
-fn gateways_to_demote_first(
-    registry: &Registry,
-    entry: &RegistryEntry,
-    replicas: &Membership<NodeId, RaftPeer>,
-) -> Option<Vec<NodeId>> {
-    if !matches!(
-        entry.command,
-        Command::Leave { .. }
-            | Command::Fence { .. }
-            | Command::Merge { .. }
-            | Command::RemoveGateways { .. }
-            | Command::RedeemToken { .. }
-    ) {
-        return None;
-    }
-    let mut after = registry.clone();
-    after.apply(entry).ok()?;
-    let gone: Vec<NodeId> = registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
-    let keeps_quorum =
-        replicas.get_joint_config().iter().all(|voters| is_majority(voters, |voter| !gone.contains(voter)));
-    let takes_vote = matches!(entry.command, Command::RemoveGateways { .. })
-        && replicas.voter_ids().any(|voter| gone.contains(&voter));
-    (!keeps_quorum || takes_vote).then_some(gone)
 }
 
 /// Refuses gateway addresses that belong to a cloud's metadata service, because every other gateway would connect
