@@ -51,7 +51,10 @@ async fn commands_suggested_in_cli_output_succeed_when_pasted() {
     assert_eq!(east.ask(["cluster", "list"]).await["clusters"][1]["evacuated_percent"], 0);
     pasted("token create --cluster us-west --role voter", "set-role us-west voter").await;
     pasted("token create --cluster us-west --role keeper", "set-role us-west keeper").await;
-    pasted("ca show", "set-keepers us-east us-west").await;
+    wait_for("no advice to demote the second of two keepers", async || {
+        east.cli_output("ca show").await.contains("needs the key to take over").then_some(())
+    })
+    .await;
     west.crash().await;
     pasted("problem list", "cluster leave us-west").await;
     assert_eq!(east.status().await["clusters"]["down"], 0);

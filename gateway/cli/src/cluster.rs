@@ -153,7 +153,7 @@ pub(super) enum Command {
         /// The reason, for the audit trail
         #[arg(long, value_name = "TEXT", required_unless_present = "undo")]
         reason: Option<String>,
-        /// Take the fence back, unless the cluster has joined anew since
+        /// Take the fence back, unless the root was rotated or the cluster has joined again
         #[arg(long, conflicts_with = "reason")]
         undo: bool,
     },
@@ -242,7 +242,11 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             change(asker, &cluster, &MembershipChange::Leave {}).await
         }
         Command::Fence { cluster, reason: Some(why), .. } => {
-            change(asker, &cluster, &MembershipChange::Fence { why }).await
+            change(asker, &cluster, &MembershipChange::Fence { why }).await?;
+            notify(format_args!(
+                "isthmus: if {cluster} is stolen and has ever been a keeper, it has the root's key: see docs/how-to/rotate-the-root.md"
+            ));
+            Ok(())
         }
         Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
         Command::SetRole { cluster, role } => change(asker, &cluster, &MembershipChange::Role { role }).await,

@@ -127,9 +127,9 @@ fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Resul
         (None, Some(_)) if registry.roles().is_none() => refuse(
             "cluster roles are not set yet after the upgrade: run the command that `isthmus problem list` prints",
         ),
-        (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => {
-            refuse("keepers are listed explicitly: let the cluster join, and add it with `isthmus ca set-keepers`")
-        }
+        (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => refuse(
+            "keepers are listed explicitly: let the cluster join, and run `isthmus cluster set-role NAME keeper`",
+        ),
         (None, asked) => {
             // A cluster that may be switched off defaults to guest: a voter that is often offline would endanger the
             // quorum.

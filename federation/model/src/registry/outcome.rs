@@ -136,7 +136,9 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// A credential or a gateway of a fenced cluster asks to be admitted.
-    #[error("cluster {cluster} is fenced: lift the fence, or let it join with a token from `isthmus token create`")]
+    #[error(
+        "cluster {cluster} is fenced: lift the fence with `isthmus cluster fence {cluster} --undo` in an administrator cluster, or join with a new token"
+    )]
     Fenced {
         /// The cluster.
         cluster: ClusterName,

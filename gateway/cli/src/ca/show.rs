@@ -103,18 +103,13 @@ fn describe_reachability(reach: Reach) -> String {
 }
 
 fn exposed(ca: &Ca) -> String {
-    let names = |clusters: &[ClusterName], between: &str| {
-        clusters.iter().map(ToString::to_string).collect::<Vec<_>>().join(between)
+    let names: Vec<&str> = ca.exposed_to.iter().map(ClusterName::as_str).collect();
+    // Two keepers have to remain: with only one, no other cluster could take over.
+    let advice = match names.get(2_usize.saturating_sub(ca.administrators.len())) {
+        Some(spare) => format!("To take the key from a cluster: isthmus cluster set-role {spare} voter"),
+        None => "A cluster needs the key to take over.".to_owned(),
     };
-    // Suggest at least two keepers: with only one, no other cluster could take over.
-    let missing = 2_usize.saturating_sub(ca.administrators.len());
-    let keepers: Vec<_> = ca.administrators.iter().chain(ca.exposed_to.iter().take(missing)).cloned().collect();
-    format!(
-        "{} can open the root's key, and with it act as any cluster. Name the clusters that may, at least two: \
-         isthmus ca set-keepers {}",
-        names(&ca.exposed_to, ", "),
-        names(&keepers, " ")
-    )
+    format!("{} can open the root's key, and with it act as any cluster. {advice}", names.join(", "))
 }
 
 pub(super) fn outdated(count: usize) -> String {

@@ -22,7 +22,7 @@ fn status_shows_the_roots_and_who_is_missing() {
         "1111111111111111  O=acme.mesh, CN=acme.mesh root  yes    2023-11-14T22:13:20Z  sealed  us-east/gw-1\n",
         "rotation to 2222222222222222 since 2023-11-14T22:13:20Z, phase distribute",
         "us-west  gw-1     down   missing  1111111111111111\n",
-        "at least two: isthmus ca set-keepers a b\n",
+        ": isthmus cluster set-role c voter\n",
         "2 open tokens pin a root that does not sign any more",
     ] {
         assert!(text.contains(part), "{part}\nis not in\n{text}");
