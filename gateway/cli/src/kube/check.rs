@@ -31,7 +31,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{client, current_context, format_error_chain, progress};
+use super::{client, current_context, progress};
 use crate::advice::with_target_flags;
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::{CliError, Output, notify, print, problem};
@@ -309,10 +309,9 @@ impl Installation {
             Err(kube::Error::Api(status)) if status.is_forbidden() => {
                 Some(warning_finding(format!("cannot try whether new pods get a sidecar: {}", status.message), ""))
             }
-            Err(error) => Some(error_finding(
-                format!("new pods with a sidecar cannot be created: {}", format_error_chain(&error)),
-                "",
-            )),
+            Err(error) => {
+                Some(error_finding(super::failed("new pods with a sidecar cannot be created", &error).to_string(), ""))
+            }
         }
     }
 }

@@ -131,7 +131,7 @@ async fn check_sidecars(client: &Client, force: bool) -> Result<(), CliError> {
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
     match pods.first() {
         Some(pod) if !force => Err(CliError::Failed(format!(
-            "{} pods have a sidecar, which stops working without a gateway, for example {}/{}. Recreate them without one, or give --force",
+            "{} pods have a sidecar, which stops working without a gateway, for example {}/{}. Remove the label isthmus.dev/inject and restart them, or give --force",
             pods.len(),
             pod.metadata.namespace.as_deref().unwrap_or_default(),
             pod.name_any()

@@ -59,7 +59,7 @@ impl GatewaySnapshot {
             (!single.is_empty()).then(|| format!("{isthmus} cluster remove-gateway {}", names(&single).join(" ")));
         let commands = leaves.into_iter().chain(removal);
         let why = format!(
-            "the new features of this version wait for {}: upgrade and start them. To go on without them: {}",
+            "the new features of this version wait for {}: start them with this version. To go on without them: {}",
             names(&late).join(", "),
             Vec::from_iter(commands).join("; ")
         );
