@@ -1,6 +1,6 @@
 //! DNS over UDP. Answers from the view are sent before the next datagrams are read, so that a flood queues in the
 //! kernel and not here. Each forwarded query waits in its own task, of which there are at most
-//! [`Limits::forwards`](crate::Limits::forwards).
+//! [`DnsLimits::forwards`](crate::DnsLimits::forwards).
 
 use std::sync::Arc;
 

@@ -44,8 +44,9 @@ pub struct PlaneId(u64);
 struct QuotaTable {
     limits: HashMap<u64, Limit>,
     gateways: HashMap<NodeId, ReportedUsage>,
-    /// When a local data plane last reported demand, and the end of the latest rate limit period with such demand.
+    /// When a local data plane last reported demand.
     last_demand_at: Option<Instant>,
+    /// The end of the latest rate limit period with local demand.
     active_period_end: UnixMillis,
 }
 

@@ -74,7 +74,7 @@ enum RotationStep {
     Acknowledge,
 }
 
-/// Decides the next step. `lacking` sidecars still fail the requirement that was set `since_asked` ago; the gateway
+/// Decides the next step. `pending_sidecars` sidecars still fail the requirement that was set `since_asked` ago; the gateway
 /// started `since_start` ago.
 fn next_step(pending_sidecars: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
     match pending_sidecars {

@@ -54,7 +54,7 @@ async fn over_limit(report: &mut Report, name: &str, manifests: impl Iterator<It
     let [mut cluster] = start(["us-east"]).await;
     let (took, most) = peak(pid(&mut cluster)?, async {
         write(&cluster, manifests);
-        // Files that were written earlier have been read once this one applies.
+        // When this file's service resolves, the gateway has read all earlier files too.
         cluster.write("first.yaml", &export(&cluster, "first"));
         let is_known = async || !cluster.dig(&federation::host("first"), A).await.addresses().is_empty();
         wait_until("the files to be read", is_known).await;

@@ -91,7 +91,9 @@ impl JoinService {
         if introduction.east_west == NO_ADDRESS && leader.is_some_and(lacks_paths) {
             // Version 0.2.0 refuses such a join too. Under this leader, the gateway could not record an address later
             // either.
-            return Err(Status::invalid_argument("the registry's leader cannot reach a gateway without an address"));
+            return Err(Status::invalid_argument(
+                "the registry's leader cannot reach a gateway without an address, because its version is too old: upgrade it",
+            ));
         }
         if protocol::in_use(&registry) < ADDRESS_LISTS {
             // The new gateway records its advertised addresses itself, once all gateways support address lists.

@@ -201,7 +201,7 @@ impl DataDir {
     }
 
     /// The path of the file that lists the gateways to dial while the registry is empty
-    /// ([`Registry::seeds`](isthmus_model::registry::Registry::seeds)).
+    /// ([`Registry::seed_contacts`](isthmus_model::registry::Registry::seed_contacts)).
     #[must_use]
     pub fn seeds_path(&self) -> PathBuf {
         self.path.join("seeds.json")

@@ -42,7 +42,7 @@ pub enum TakeoverError {
     )]
     OnlyAdministratorsLost,
     /// Another cluster has already taken over.
-    #[error("cluster {0} has taken over already, and this gateway is about to follow: see `isthmus problem list`")]
+    #[error("cluster {0} has taken over already, and this gateway will adopt its registry: see `isthmus problem list`")]
     TakenOver(ClusterName),
     /// A gateway runs a version that could not read the new registry.
     #[error("a gateway of cluster {0} has a version that cannot follow a takeover: upgrade it, or stop it")]

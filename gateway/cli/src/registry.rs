@@ -21,7 +21,7 @@ pub(super) enum Command {
     /// Show each replica's progress, and how many voters may fail
     #[command(after_help = show::EXAMPLES)]
     Show,
-    /// Go on with this cluster's registry when most voters are lost, without stopping a gateway
+    /// Regain a quorum after most voters are lost, from this cluster's copy of the registry
     #[command(after_help = takeover::EXAMPLES)]
     Takeover(takeover::Args),
     /// Sign a takeover with an offline root's key in a directory; asks no gateway

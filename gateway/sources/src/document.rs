@@ -80,7 +80,7 @@ pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile 
 /// A callback that receives each manifest, of any kind, with the line of its name.
 type See<'a> = &'a mut dyn FnMut(u32, &Value);
 
-/// Like [`read`], but also passes each manifest to `see`.
+/// Like [`read`], but also passes each manifest to `on_manifest`.
 pub(crate) fn read_with_visitor<'a>(
     file: &'a str,
     bytes: &[u8],

@@ -2,7 +2,7 @@
 //!
 //! A sidecar presents a token once, and from then on its certificate, even an expired one. This works without
 //! Kubernetes, and a machine that was switched off returns without an operator. Each kind of proof is a variant of
-//! `Credential`.
+//! `SidecarCredential`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -48,7 +48,7 @@ impl Watchers {
     }
 }
 
-/// Converts a stream's request to a `Watch`. Earlier versions expect to be watched back and do not report when they
+/// Converts a stream's request to a `WatchTerms`. Earlier versions expect to be watched back and do not report when they
 /// call, so they get `is_hub` and `is_calling`.
 pub(super) fn requested_terms(terms: &watch::Sender<HealthRequest>) -> WatchTerms {
     let HealthRequest { is_quiet, interest, .. } = *terms.borrow();

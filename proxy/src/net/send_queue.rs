@@ -96,7 +96,7 @@ pub struct TunableStream {
 }
 
 impl TunableStream {
-    /// Wraps `stream`. Writes pass through unchanged until [`tune`](Self::tune) is called.
+    /// Wraps `stream`. Writes pass through unchanged until [`tune_for_wan`](Self::tune_for_wan) is called.
     #[must_use]
     pub fn new(stream: TcpStream) -> Self {
         Self { stream, write_retry: None }

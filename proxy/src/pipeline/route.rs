@@ -278,7 +278,7 @@ pub(super) async fn backend_for_bytes(
     }
     if destination.port.protocol.is_http() {
         // Headers that identify the caller would pass unchecked.
-        return Err(bad_backend_error(backend, "takes requests there, and no other connections"));
+        return Err(bad_backend_error(backend, "serves HTTP on that port, and refuses plain TCP"));
     }
     Ok(destination)
 }

@@ -287,7 +287,7 @@ impl SessionPool {
 
     /// Waits until the address of `destination` has answered or accepted a connection after `since`.
     pub(crate) async fn wait_for_path(&self, destination: &UpstreamKey, since: Instant) {
-        while self.0.slots.lock().known_path(destination).is_some_and(|path| !path.has_accepted_since(since)) {
+        while self.0.slots.lock().known_path(destination).is_some_and(|path| !path.was_reachable_since(since)) {
             sleep(ANSWER_POLL_INTERVAL).await;
         }
     }

@@ -125,7 +125,7 @@ impl PathLiveness {
         self.state.lock().connected_at = Some(Instant::now());
     }
 
-    pub(super) fn has_accepted_since(&self, since: Instant) -> bool {
+    pub(super) fn was_reachable_since(&self, since: Instant) -> bool {
         let state = self.state.lock();
         state.answered_at.max(state.connected_at) >= Some(since)
     }

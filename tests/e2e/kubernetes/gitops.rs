@@ -121,7 +121,7 @@ async fn call(client: &Kubernetes, server: &Kubernetes) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes to destroy, five minutes: `just nightly` runs it"]
-async fn two_clusters_federate_from_files_and_each_is_rebuilt() {
+async fn clusters_installed_by_gitops_rejoin_after_a_rebuild() {
     let Turn { clusters: [any, _], .. } = &Turn::unjoined().await;
     let [helm] = installed(["helm"]);
     let contexts = any.kubectl(["config", "get-contexts", "-o", "name"], "").await;

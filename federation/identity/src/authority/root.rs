@@ -271,7 +271,7 @@ impl RootAuthority {
         crate::takeover::sign(&self.key, takeover)
     }
 
-    /// Signs a statement that the root certificate `next` replaces this root.
+    /// Signs a statement that the root certificate `next_root` replaces this root.
     ///
     /// # Errors
     /// [`IdentityError::Crypto`].

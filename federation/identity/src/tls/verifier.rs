@@ -85,7 +85,7 @@ pub(super) trait ServerChainVerifier: Send + Sync {
     fn verify_chain(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError>;
 }
 
-/// Adapts a `JudgesServer` to rustls's `ServerCertVerifier`.
+/// Adapts a `ServerChainVerifier` to rustls's `ServerCertVerifier`.
 pub(super) struct ServerVerifier(pub(super) Arc<dyn ServerChainVerifier>);
 
 impl fmt::Debug for ServerVerifier {

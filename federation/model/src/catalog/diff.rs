@@ -10,7 +10,7 @@ use crate::registry::exports::{ClusterExports, RegisteredExport};
 use crate::value::map::key;
 
 impl LocalCatalog {
-    /// The commands that turn `agreed`, the registry's record of this cluster's exports, into what the
+    /// The commands that turn `registered`, the registry's record of this cluster's exports, into what the
     /// catalog says now. Empty when they agree. Order: withdrawals, then sets, each by name.
     #[must_use]
     pub fn diff(&self, registered: &ClusterExports) -> Vec<Command> {

@@ -117,7 +117,7 @@ impl Paths {
         Self { preferred, standby: next.into_iter().chain(standby).take(STANDBY_PATHS_MAX).collect() }
     }
 
-    /// The hop by which the gateway itself is dialed, if there is one.
+    /// The hop of the first preferred path that needs neither a relay nor a dial-back.
     #[must_use]
     pub fn first_dial_hop(&self) -> Option<&Hop> {
         self.preferred.iter().find_map(|path| if let GatewayPath::Dial(hop) = path { Some(hop) } else { None })

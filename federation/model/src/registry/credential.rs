@@ -157,7 +157,7 @@ impl Registry {
     }
 
     /// Resets a cluster that redeems its credential: removes its former gateways, denies all their keys, and gives the
-    /// cluster exactly the credential's rights.
+    /// cluster at most the credential's rights.
     pub(super) fn reset_cluster(
         &mut self,
         origin: &ClusterName,

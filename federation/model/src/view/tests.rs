@@ -464,7 +464,7 @@ fn only_named_identities_of_that_cluster_may_answer() {
 }
 
 #[test]
-fn export_lists_a_second_service_account_behind_many_instances_of_the_first() {
+fn export_lists_a_service_account_that_only_the_hundredth_instance_has() {
     let instance = |host| {
         let workload = if host < 100 { "shop/reviews" } else { "shop/canary" }.parse().expect("a workload");
         Endpoint { workload, sidecar_port: Some(15006), ..endpoint(host) }

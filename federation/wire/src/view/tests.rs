@@ -204,7 +204,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
     )
 }
 
-/// Fills in `steering`, `named_clusters` and `contested_ports` from the randomly generated fields of `service`.
+/// Fills in `steering`, `named_clusters` and `protocol_conflict_ports` from the randomly generated fields of `service`.
 fn add_steering(service: &mut Service, shift: u8) {
     let steered = || service.remotes.iter().filter(|remote| remote.gateway_terminates_tls);
     let standing = |remote: &RemoteBackend| {

@@ -61,7 +61,7 @@ pub(super) fn unit(name: &str) -> String {
     UNIT.replace('@', &format!("@{name}"))
 }
 
-/// Returns the sidecar's configuration, preserving the operator's edits to an `earlier` configuration. A new
+/// Returns the sidecar's configuration, preserving the operator's edits to an `existing_config` configuration. A new
 /// configuration is permissive, so that existing plaintext clients keep working.
 fn render_config(
     existing_config: Option<String>,

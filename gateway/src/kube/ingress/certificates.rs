@@ -128,7 +128,7 @@ impl IngressCertificates {
         }
     }
 
-    /// Reads the objects that are new or missing, or with `is_due` all.
+    /// Reads the objects that are new or missing, or with `reread_all` all.
     async fn refresh_objects(&mut self, wanted: &TlsChains, reread_all: bool) {
         let named = wanted
             .values()

@@ -26,7 +26,7 @@ use crate::upstream::istio::IstioServer;
 pub(in crate::pipeline) struct DirectCall<'a> {
     pub(in crate::pipeline) destination: &'a ServiceDestination,
     pub(in crate::pipeline) endpoint: &'a Endpoint,
-    /// The [mark](super::ingress::mark) of a call through the ingress.
+    /// The [peer_header](super::ingress::peer_header) of a call through the ingress.
     pub(in crate::pipeline) ingress: Option<&'a HeaderValue>,
     pub(in crate::pipeline) client: Option<IpAddr>,
     /// `None` for opaque bytes.

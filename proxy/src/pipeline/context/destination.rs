@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 /// A service and one of its ports.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceDestination {
-    /// The service, restricted to the call's extent.
+    /// The service, with only the instances that the called name or address selects.
     pub(crate) service: Arc<Service>,
     pub(crate) port: ServicePort,
     pub(crate) extent: Extent,

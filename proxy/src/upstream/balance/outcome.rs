@@ -59,7 +59,7 @@ impl AttemptOutcome {
 
     /// Returns the outcome of a call that was cancelled before any response. A call through a `session` is blamed on
     /// the instance only if its delivery is confirmed. Unresponsive sessions are detected by pings
-    /// ([`suspicion`](crate::upstream::stall)).
+    /// ([`stall`](crate::upstream::stall)).
     pub(crate) fn for_abandoned_call(kind: CallKind, sent: Instant, session: Option<&SessionLiveness>) -> Self {
         if session.is_none_or(|pulse| pulse.confirms_delivery(sent)) {
             Self::Abandoned(kind)

@@ -1,4 +1,4 @@
-//! Tests every kind of caller against every `Source` field of an authorization policy.
+//! Tests every kind of caller against every `AuthzSource` field of an authorization policy.
 
 use std::sync::Arc;
 

@@ -72,7 +72,7 @@ fn single_burst_of_failures_starts_no_trial() {
 }
 
 #[test]
-fn pooled_failures_are_ignored_while_own_calls_succeed() {
+fn failures_of_other_callers_are_ignored_while_own_calls_succeed() {
     let mut caller = Caller::new();
     for _ in 0..10 {
         caller

@@ -150,7 +150,7 @@ fn gateway_attaches_only_if_a_live_peer_cannot_dial_it() {
 }
 
 #[test]
-fn a_gateway_that_does_not_relay_reports_no_attachment() {
+fn gateway_with_relaying_off_advertises_no_relay_path() {
     let mut world = unreachable_target();
     world.set_report(TARGET, 0, ReachabilityReport::default()).attached.insert(TARGET);
     let links = |relays| world.read(|seen| seen.reachability_report(relays, |_| true, &ReachabilityReport::default()));

@@ -189,7 +189,7 @@ impl MergeInputs<'_> {
             CarriedChange::Denial(owner, ..) => {
                 owner == cluster
                     && (self.has_departed_in_theirs(cluster)
-                        || self.is_removed_in_theirs(self.fork.signed.takeover.node))
+                        || self.was_removed_by_other_registry(self.fork.signed.takeover.node))
             }
             CarriedChange::Removal(id) => *id == self.fork.signed.takeover.node,
             _ => false,
@@ -237,8 +237,9 @@ impl MergeInputs<'_> {
             .filter(|cluster| self.is_member_since_takeover(cluster) || self.was_added_by_merge(cluster));
         let mut changes: Vec<CarriedChange> = members.flat_map(|cluster| self.lost_rights(cluster)).collect();
         changes.extend(theirs.nodes.iter().flat_map(|(id, node)| self.key_changes(*id, node)));
-        changes
-            .extend(ours.nodes.keys().copied().filter(|id| self.is_removed_in_theirs(*id)).map(CarriedChange::Removal));
+        changes.extend(
+            ours.nodes.keys().copied().filter(|id| self.was_removed_by_other_registry(*id)).map(CarriedChange::Removal),
+        );
         // The keys of a cluster that was fenced before the takeover are denied here too, unless the fence was lifted.
         let is_pardoned =
             |cluster| self.fork.rights.departures.contains_key(cluster) && !ours.departed.contains_key(cluster);
@@ -308,7 +309,7 @@ impl MergeInputs<'_> {
 
     /// Whether gateway `id` is in the new registry, but was removed from the replaced registry while its cluster stayed
     /// a member.
-    fn is_removed_in_theirs(&self, id: NodeId) -> bool {
+    fn was_removed_by_other_registry(&self, id: NodeId) -> bool {
         let theirs = self.theirs;
         let is_denied = |node: &NodeRecord| {
             theirs.rights.roles.contains_key(&node.cluster)

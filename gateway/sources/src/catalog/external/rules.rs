@@ -112,7 +112,7 @@ impl<'a> ExternalRules<'a> {
         record.entry.hosts.iter().flat_map(|host| self.covering_summaries(host).chain(self.below_wildcard.get(host)))
     }
 
-    /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `home`.
+    /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `entry_namespace`.
     pub(super) fn consumer_namespaces(&self, entry_namespace: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
         let mut named = BTreeSet::new();
         for (namespace, summary) in self.summaries_for_entry(record).flat_map(BTreeMap::values) {
@@ -215,7 +215,7 @@ impl<'a> ExternalRules<'a> {
         entries
     }
 
-    /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace `home`, and
+    /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace `entry_namespace`, and
     /// returns the result.
     fn apply_rules(
         &self,

@@ -24,7 +24,8 @@ use crate::upstream::balance::candidates::{Candidate, Candidates, ComparedGroup}
 /// The lifetime of a plan while traffic shifts back to a nearer level.
 const FAILBACK_PLAN_TTL: Duration = Duration::from_millis(250);
 
-/// The key of a cached plan: the port, whether calls may leave the cluster, and the alias that was called.
+/// The key of a cached plan: the port, whether calls may leave the cluster, and the cluster or instance that
+/// the called name selects.
 pub(super) type PlanKey = (u16, bool, Option<Extent>);
 
 /// A plan with the shared state of its destinations, level by level.
@@ -76,7 +77,7 @@ impl CachedPlan {
     }
 }
 
-/// One plan's state for the comparison of clusters.
+/// A plan's brownout detection, which compares the error rates and latencies of its clusters.
 struct PlanComparison {
     comparison: Arc<SharedComparison>,
     groups: BTreeMap<Group, Arc<ComparedGroup>>,
