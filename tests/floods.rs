@@ -34,8 +34,8 @@ const GROWTH_MAX: u64 = 48 << 20;
 const ANNOUNCED_MAX: u64 = 8 << 20;
 /// Streams of one connection. Those of two listeners are fewer than an application may have connections.
 const STREAMS: u32 = 400;
-/// The growth by a client that reads none of these. Both data planes on the way are in this process, and each stream has a buffer and a frame at the
-/// listener (64 and 128 KiB) beside what windows allow.
+/// The growth by a client that reads none of these. Both data planes on the way are in this process, and each stream
+/// has a buffer and a frame at the listener (64 and 128 KiB) beside what windows allow.
 const UNREAD_MAX: u64 = 320 << 20;
 /// Uploads to an application that reads none of them, and how long each is.
 const UPLOADS: usize = 450;
@@ -141,7 +141,8 @@ async fn flooded(surfaces: &Surfaces, way: Way, Flood { what, frames, ends }: &F
     assert_eq!(status(&get(surfaces.east.address, "/").await), "200", "{what} at {way:?}");
 }
 
-/// Row 8: messages of gRPC are the service's to read. Nobody on the way looks at what they announce: they arrive as they are.
+/// Row 8: messages of gRPC are the service's to read. Nobody on the way looks at what they announce: they arrive as
+/// they are.
 async fn announced(surfaces: &Surfaces, way: Way) {
     let mut bystander = surfaces.bystander(way).await;
     for message in &grpc::MESSAGES {

@@ -123,8 +123,8 @@ impl Responder {
         }
     }
 
-    /// Builds the response to a question, if the view answers it. The records' `owner` is the name in the letter case of
-    /// the query.
+    /// Builds the response to a question, if the view answers it. The records' `owner` is the name in the letter case
+    /// of the query.
     fn authoritative_response(
         &self,
         owner: &Name,

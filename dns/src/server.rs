@@ -23,7 +23,8 @@ use crate::udp;
 /// The time for which clients may cache an answer, positive or negative. Addresses are stable, so this matters only for
 /// services that come and go. CoreDNS uses 5 seconds for Kubernetes services too.
 pub const TTL: Duration = Duration::from_secs(5);
-/// The maximum number of queries that wait for an upstream server, each with a socket. Kubernetes sets CoreDNS to 1,000.
+/// The maximum number of queries that wait for an upstream server, each with a socket. Kubernetes sets CoreDNS to
+/// 1,000.
 pub const FORWARDS_MAX: usize = 1_024;
 /// The timeout for one try at one upstream server, including the fallback from UDP to TCP. CoreDNS waits as long.
 pub const TRY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,9 +4,9 @@
 //! a quorum are therefore coalesced, and written when the quorum returns. The difference starts from the last state in
 //! which both matched, so changes by other clusters cost nothing here. A drained cluster exports nothing.
 //!
-//! One of a cluster's gateways writes for it ([`isthmus_model::decision::export_writer`]). If it fails, the next one writes its own
-//! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
-//! a setting of a service, exports omit it. An export that lists its callers is withheld instead.
+//! One of a cluster's gateways writes for it ([`isthmus_model::decision::export_writer`]). If it fails, the next one
+//! writes its own catalog, which is the same once both have the same manifests. While any gateway of the federation
+//! does not support a setting of a service, exports omit it. An export that lists its callers is withheld instead.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

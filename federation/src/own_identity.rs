@@ -2,7 +2,8 @@
 //!
 //! The gateway requests a renewal through the registry, and a gateway that holds the root's key issues the certificates
 //! there. Until then the current certificates stay in use. New keys are written to disk before they are announced, so
-//! an interrupted renewal resumes after a restart. A gateway that has missed its renewal asks through `membership_check`.
+//! an interrupted renewal resumes after a restart. A gateway that has missed its renewal asks through
+//! `membership_check`.
 
 mod membership_check;
 mod membership_status;

@@ -1,7 +1,8 @@
 //! Records failovers and other changes. The journal is the one source of `isthmus event list`, the log's lines,
 //! Kubernetes Events, the dashboard's timeline and `isthmus_failover_seconds`.
 //!
-//! Each gateway derives the events from its own view, so they need no quorum, and outlive the cluster that they are about.
+//! Each gateway derives the events from its own view, so they need no quorum, and outlive the cluster that they are
+//! about.
 
 mod callers;
 mod federation;

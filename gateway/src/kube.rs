@@ -1,8 +1,8 @@
 //! A gateway in a pod of the cluster that it serves.
 //!
 //! `external_address` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
-//! gateways, and `enroll` joins the federation or has `found` start it. `mcs` gives the federation's services addresses in the
-//! cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
+//! gateways, and `enroll` joins the federation or has `found` start it. `mcs` gives the federation's services addresses
+//! in the cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
 //!
 //! The gateways share one load balancer, and each forwards the connections that are meant for another. Every gateway
 //! injects sidecars (`webhook`, `inject`) and opens the ports of Gateways (`ingress`). Only the holder of a Lease

@@ -103,8 +103,8 @@ pub(crate) async fn run(plane: DataPlane, programs: ProgramStore, memory_max: u6
     plane.run_plugins(Arc::new(programs), memory_max, wanted).await;
 }
 
-/// Returns a program's cache key: its expected SHA-256 and the Secret for it, if given, and its URL. A change of any causes
-/// a new fetch, and no namespace gets a program that was pulled with another one's login.
+/// Returns a program's cache key: its expected SHA-256 and the Secret for it, if given, and its URL. A change of any
+/// causes a new fetch, and no namespace gets a program that was pulled with another one's login.
 fn key(name: &NamespacedName, object: &WasmPlugin) -> String {
     let Module { url, digest } = &object.plugin.module;
     let secret = object.pull_secret.as_ref().map(|secret| format!("{}/{secret}", name.namespace));

@@ -1,4 +1,5 @@
-//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::decision::quota`] has the algorithm.
+//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::decision::quota`] has the
+//! algorithm.
 //!
 //! Usage travels in the health streams: the shares change every second, too often for the registry.
 

@@ -74,8 +74,8 @@ enum RotationStep {
     Acknowledge,
 }
 
-/// Decides the next step. `pending_sidecars` sidecars still fail the requirement that was set `since_asked` ago; the gateway
-/// started `since_start` ago.
+/// Decides the next step. `pending_sidecars` sidecars still fail the requirement that was set `since_asked` ago; the
+/// gateway started `since_start` ago.
 fn next_step(pending_sidecars: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
     match pending_sidecars {
         _ if since_start < RETURN_WITHIN => RotationStep::Wait,

@@ -185,8 +185,8 @@ fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, VipT
         .map(|(vip, port, extent)| (SocketAddr::new(vip, port), (service.name.clone(), port, extent)))
 }
 
-/// Returns [`DRAIN_TIMEOUT_DEFAULT`] after an address was withdrawn, which is when its remaining connections are closed. Never
-/// returns during shutdown, because the gateway's own drain time applies then.
+/// Returns [`DRAIN_TIMEOUT_DEFAULT`] after an address was withdrawn, which is when its remaining connections are
+/// closed. Never returns during shutdown, because the gateway's own drain time applies then.
 async fn wait_for_drain_timeout(withdrawn: CancellationToken, shutdown: CancellationToken) {
     withdrawn.cancelled().await;
     tokio::time::sleep(DRAIN_TIMEOUT_DEFAULT).await;

@@ -327,8 +327,8 @@ impl DataPlane {
         self.0.istio.as_ref().map(IstioPools::istiod)
     }
 
-    /// Whether a call that begins here may use the certificate from istiod. Of a gateway's calls, only those with the mark
-    /// of its `ingress` may: through its forward proxy or a plug-in, anybody would pass Istio's `STRICT` mode.
+    /// Whether a call that begins here may use the certificate from istiod. Of a gateway's calls, only those with the
+    /// mark of its `ingress` may: through its forward proxy or a plug-in, anybody would pass Istio's `STRICT` mode.
     pub(crate) fn vouches_to_istio(&self, ingress: Option<&HeaderValue>) -> bool {
         self.0.agent.is_some() || ingress.is_some()
     }

@@ -34,11 +34,12 @@ use crate::net::tcp::TcpStream;
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The pause after the first failure. It doubles up to [`LOOK_EVERY`].
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The interval at which [`ROOTS_FILE`] is read. When it changes, Istio rotates its root, and the certificate is renewed.
+/// The interval at which [`ROOTS_FILE`] is read. When it changes, Istio rotates its root, and the certificate is
+/// renewed.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 
-/// How long istiod must seem absent before a sidecar does without it. DNS fails now and then, and a new namespace gets its
-/// ConfigMap a moment late.
+/// How long istiod must seem absent before a sidecar does without it. DNS fails now and then, and a new namespace gets
+/// its ConfigMap a moment late.
 const ABSENT_FOR: Duration = Duration::from_secs(10);
 
 /// The certificate from istiod, which a task renews. Clones share it.

@@ -84,8 +84,9 @@ impl BoundListener {
         Self { port, ..self }
     }
 
-    /// Refuses peers while the sidecar is not `ready`. In strict mode the port is closed, so that the gateway's probe fails and the
-    /// instance gets no requests. In permissive mode it stays open for plaintext clients, once the policies are known.
+    /// Refuses peers while the sidecar is not `ready`. In strict mode the port is closed, so that the gateway's probe
+    /// fails and the instance gets no requests. In permissive mode it stays open for plaintext clients, once the
+    /// policies are known.
     #[must_use]
     pub fn while_ready(self, ready: watch::Receiver<bool>) -> Self {
         let is_strict = matches!(&self.role, ListenerRole::Inbound(workload) if workload.inbound == Inbound::Strict);

@@ -37,7 +37,8 @@ pub struct RedirectArgs {
     /// Redirect incoming connections to these ports: the application's
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
     pub port: Vec<u16>,
-    /// Users whose connections go out as they are, by number or name: the sidecar's, and that of a gateway on this machine
+    /// Users whose connections go out as they are, by number or name: the sidecar's, and that of a gateway on this
+    /// machine
     #[arg(long, value_name = "UID", value_delimiter = ',', default_value = "1337", value_parser = user)]
     pub uid: Vec<String>,
     /// With --all: leave out outgoing connections to these networks

@@ -1,4 +1,5 @@
-//! Measures real gateways with large manifests: a federation of 10,000 services, and namespaces that exceed a shared limit.
+//! Measures real gateways with large manifests: a federation of 10,000 services, and namespaces that exceed a shared
+//! limit.
 
 #[path = "../e2e/federation.rs"]
 #[allow(dead_code, clippy::panic, reason = "shared with the end-to-end tests, which use all of it")]

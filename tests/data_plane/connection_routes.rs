@@ -1,4 +1,5 @@
-//! TCPRoutes and TLSRoutes: connections to a service go elsewhere, by weight or by the server name that the client asks for.
+//! TCPRoutes and TLSRoutes: connections to a service go elsewhere, by weight or by the server name that the client asks
+//! for.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -163,7 +163,8 @@ async fn an_application_gets_the_version_that_its_client_speaks() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, http2_app().await).await {
-        // One client speaks at once; for the other, the server has said its settings before. These are kept from it, so that it can only wait.
+        // One client speaks at once; for the other, the server has said its settings before. These are kept from it, so
+        // that it can only wait.
         for pause in [Duration::ZERO, Duration::from_millis(300)] {
             let stream = TcpStream::connect(way.address).await.expect("connected");
             tokio::time::sleep(pause).await;
@@ -313,7 +314,8 @@ async fn one_at_a_time() -> SocketAddr {
     address
 }
 
-/// The connection that waits for a server to speak must not be all that such an application looks at. And HTTP/1.0 needs no host.
+/// The connection that waits for a server to speak must not be all that such an application looks at. And HTTP/1.0
+/// needs no host.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_hesitates_does_not_stall_an_application_that_takes_one_at_a_time() {
     pace_clock();

@@ -160,7 +160,8 @@ async fn each_client_stays_with_one_remote_instance() {
     }
 }
 
-/// A gateway that passes each session to the workload that it names, unless `turn` has another address for its server name.
+/// A gateway that passes each session to the workload that it names, unless `turn` has another address for its server
+/// name.
 async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<SocketAddr> + Send + 'static) -> SocketAddr {
     let usual = naming_gateway(west.iter().map(|workload| workload.address).collect()).await;
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");

@@ -22,8 +22,8 @@ const LARGE: usize = 16 << 20;
 /// The error code for a stream that is not needed any more.
 const CANCEL: u32 = 8;
 
-/// An application that answers what it gets, but for `/silent` nothing and for `/large` more than is read. It shows how many of
-/// its connections are open.
+/// An application that answers what it gets, but for `/silent` nothing and for `/large` more than is read. It shows how
+/// many of its connections are open.
 async fn app() -> (SocketAddr, watch::Receiver<usize>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");

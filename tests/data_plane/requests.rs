@@ -510,7 +510,8 @@ async fn a_session_that_was_begun_with_an_earlier_certificate_gets_no_new_reques
     assert!(sessions() <= 2, "the new session is kept");
 }
 
-/// A peer that drains announces it and serves its requests to the end. None of them may be taken for lost, and sent again.
+/// A peer that drains announces it and serves its requests to the end. None of them may be taken for lost, and sent
+/// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_request_outlives_the_announced_end_of_its_session() {
     let federation = Federation::found(&["us-east", "us-west"]);

@@ -1,5 +1,5 @@
-//! A session between data planes carries the requests of many clients: what one of them does on it ends no other request, nor does a gateway
-//! that stands still for a moment.
+//! A session between data planes carries the requests of many clients: what one of them does on it ends no other
+//! request, nor does a gateway that stands still for a moment.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -67,7 +67,8 @@ impl Body for Messages {
     }
 }
 
-/// An application that answers `/stay` never and `/ticks` with messages for ever. It reads a POST when it is told to, and answers with its length.
+/// An application that answers `/stay` never and `/ticks` with messages for ever. It reads a POST when it is told to,
+/// and answers with its length.
 #[derive(Clone)]
 struct App {
     staying: watch::Sender<u32>,

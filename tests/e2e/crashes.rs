@@ -1,4 +1,5 @@
-//! Kills each operation that writes a data directory at each of its syncs, and checks that the gateway starts afterwards.
+//! Kills each operation that writes a data directory at each of its syncs, and checks that the gateway starts
+//! afterwards.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt as _;

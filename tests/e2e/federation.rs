@@ -387,8 +387,8 @@ pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
     .await;
 }
 
-/// Waits until these gateways, one of each cluster, have made the writes that follow a join: their addresses, their roles, and
-/// the root's key for each keeper. Returns the revision that all of them then have.
+/// Waits until these gateways, one of each cluster, have made the writes that follow a join: their addresses, their
+/// roles, and the root's key for each keeper. Returns the revision that all of them then have.
 pub(crate) async fn settled_revision(clusters: &[&Cluster]) -> u64 {
     for cluster in clusters {
         cluster.gateway.as_ref().expect("it runs").wait_for_output("updated this gateway's address").await;

@@ -1,6 +1,7 @@
-//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of two clusters, whose pods can be reached from here, and in which
-//! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside`, `hub`,
-//! `laptop`, `plain`, `labeled`, `mixed`, `restricted`, `isthmus-system` and `isthmus-node` are made and deleted.
+//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of two clusters, whose pods can be reached from
+//! here, and in which the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`,
+//! `mesh`, `bookinfo`, `pods`, `outside`, `hub`, `laptop`, `plain`, `labeled`, `mixed`, `restricted`, `isthmus-system`
+//! and `isthmus-node` are made and deleted.
 //!
 //! The clusters are joined once. Tests that stay in different namespaces run at the same time, and the others alone.
 
@@ -212,8 +213,8 @@ impl Clusters {
         Self { east, west, dns, has_reviews, _turn: turn }
     }
 
-    /// Runs [`REVIEWS`] in both clusters, also with sidecars in us-east, and exports it from both, first from us-east. Returns its name, and its
-    /// address for pods without a sidecar in us-west.
+    /// Runs [`REVIEWS`] in both clusters, also with sidecars in us-east, and exports it from both, first from us-east.
+    /// Returns its name, and its address for pods without a sidecar in us-west.
     async fn with_reviews(&self) -> (String, String) {
         let export = service_export("reviews").replace("shop", "books");
         let run = async || {
@@ -287,9 +288,9 @@ impl Kubernetes {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Runs the script `ISTHMUS_TEST_MACHINES` for the cluster of context `$1`. With `off` or `on` as `$2` it switches the power
-    /// of node `$3`. With `down` it deletes the cluster; with `up` it starts it, and prints the path of its kubeconfig last.
-    /// With `stop` and `kit` it ends the controller of load balancers and volumes.
+    /// Runs the script `ISTHMUS_TEST_MACHINES` for the cluster of context `$1`. With `off` or `on` as `$2` it switches
+    /// the power of node `$3`. With `down` it deletes the cluster; with `up` it starts it, and prints the path of its
+    /// kubeconfig last. With `stop` and `kit` it ends the controller of load balancers and volumes.
     async fn run_machines_script(&self, arguments: &[&str]) -> String {
         self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("`.ci/losses` sets it"), arguments).await
     }

@@ -1,6 +1,7 @@
 //! The federation end to end: the real binary as gateways, sidecars, applications and operator's tool.
 //!
-//! Each test has its own clusters on loopback, and waits for conditions only. It kills processes as a crash, a freeze or an operator does.
+//! Each test has its own clusters on loopback, and waits for conditions only. It kills processes as a crash, a freeze
+//! or an operator does.
 
 mod absence;
 mod advice;

@@ -92,7 +92,8 @@ impl Site {
         Self { cluster, client, services: [meshed, plain] }
     }
 
-    /// Calls both services of `other`, from the sidecar and through the gateway. Each call arrives with its caller's identity.
+    /// Calls both services of `other`, from the sidecar and through the gateway. Each call arrives with its caller's
+    /// identity.
     async fn assert_can_call(&self, other: &Self) {
         let own = format!("spiffe://{}.{DOMAIN}", self.cluster.name);
         let callers = [(self.client.outbound(), "ns/shop/sa/client"), (self.cluster.at(port::EGRESS), "gateway/gw-1")];

@@ -178,7 +178,8 @@ impl Client {
         self.sidecar.stderr()
     }
 
-    /// Sends requests for a service over one connection, which have to succeed. Each has another path, and claims to come from another workload.
+    /// Sends requests for a service over one connection, which have to succeed. Each has another path, and claims to
+    /// come from another workload.
     pub(crate) async fn send_many(&self, service: &str, numbers: Range<u32>) {
         let mut stream = BufReader::new(TcpStream::connect(self.outbound()).await.expect("connected")).lines();
         let host = format!("{}:{HTTP}", host(service));

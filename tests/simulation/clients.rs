@@ -168,7 +168,8 @@ async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Set
 }
 
 impl Clients {
-    /// Starts clients at all gateways of `world`, and mints `tokens` tokens with `uses` uses for newcomers to compete for.
+    /// Starts clients at all gateways of `world`, and mints `tokens` tokens with `uses` uses for newcomers to compete
+    /// for.
     pub(crate) async fn start(world: &mut World, tokens: usize, uses: u32) -> Self {
         let last = world.hosts.len() - 1;
         let rules = Command::SetAdministrator { cluster: cluster(1), administrator: true };

@@ -14,8 +14,8 @@ use crate::ordeal::Trial;
 use crate::seeds;
 use crate::world::{World, simulate};
 
-/// The deadline for every gateway to write again after a fault ends, in virtual time. It allows for one election that fails
-/// (tests/README.md).
+/// The deadline for every gateway to write again after a fault ends, in virtual time. It allows for one election that
+/// fails (tests/README.md).
 const RECOVERY_MAX: Duration = Duration::from_secs(6);
 /// Seeds within which a known bug has to be found.
 const BUG_SEARCH_SEEDS: u64 = 4;

@@ -22,7 +22,8 @@ pub(crate) enum Secrecy {
     World,
 }
 
-/// The largest PEM file that is read. A P-256 key takes 241 bytes, a certificate less than 2 KiB, and there are ten at most.
+/// The largest PEM file that is read. A P-256 key takes 241 bytes, a certificate less than 2 KiB, and there are ten at
+/// most.
 const FILE_LEN_MAX: u64 = 64 * 1024;
 /// Characters per line of the base64 body (RFC 7468 §2).
 const PEM_LINE_LEN: usize = 64;

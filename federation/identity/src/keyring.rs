@@ -136,7 +136,8 @@ impl GatewayCredentials {
         swap(next, current)
     }
 
-    /// Writes the gateway's own key and certificate to one file, with the root that signed it. The cluster's signing key is not included.
+    /// Writes the gateway's own key and certificate to one file, with the root that signed it. The cluster's signing
+    /// key is not included.
     ///
     /// # Errors
     /// When a file operation fails.

@@ -1,5 +1,5 @@
-//! A sidecar's identity on disk: its private key, certificate chain and trusted roots, in one PEM file so that they always match.
-//! With it, a sidecar needs no token after a restart.
+//! A sidecar's identity on disk: its private key, certificate chain and trusted roots, in one PEM file so that they
+//! always match. With it, a sidecar needs no token after a restart.
 
 use std::path::Path;
 

@@ -129,9 +129,10 @@ impl LiveIdentity {
         Ok(())
     }
 
-    /// Loads the credentials that [`save_own`](crate::GatewayCredentials::save_own) wrote before the root was replaced. Servers present
-    /// them to clients that request [`former_gateway_sni`](isthmus_model::name::TrustDomain::former_gateway_sni), because they know only
-    /// the previous root. A client on its first contact needs that root with them. Returns the end of their validity.
+    /// Loads the credentials that [`save_own`](crate::GatewayCredentials::save_own) wrote before the root was replaced.
+    /// Servers present them to clients that request
+    /// [`former_gateway_sni`](isthmus_model::name::TrustDomain::former_gateway_sni), because they know only the
+    /// previous root. A client on its first contact needs that root with them. Returns the end of their validity.
     ///
     /// # Errors
     /// When the file is missing, or is something else.

@@ -12,8 +12,8 @@
 //! | [`view`] | the state that a data plane reads |
 //! | [`decision`] | destinations, admission, voters |
 //!
-//! Time and randomness are arguments: a [`registry::command::RegistryEntry`] carries its own timestamp, and a route is given its
-//! random number. Every decision can therefore be replayed.
+//! Time and randomness are arguments: a [`registry::command::RegistryEntry`] carries its own timestamp, and a route is
+//! given its random number. Every decision can therefore be replayed.
 
 pub mod catalog;
 pub mod decision;

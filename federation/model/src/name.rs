@@ -174,7 +174,8 @@ impl TrustDomain {
         format!("gateway.{self}")
     }
 
-    /// The SNI of one of these gateways: `isthmus-0.gateway.us-east.acme.mesh`. Needed only where several have the same address.
+    /// The SNI of one of these gateways: `isthmus-0.gateway.us-east.acme.mesh`. Needed only where several have the same
+    /// address.
     #[must_use]
     pub fn gateway_sni_of(&self, gateway: &Label) -> String {
         format!("{gateway}.{}", self.gateway_sni())
@@ -220,8 +221,9 @@ impl TrustDomain {
         format!("{hostname}.{}", self.service_sni(service))
     }
 
-    /// The service named by an SNI of this trust domain, if it has the form of [`service_sni`](Self::service_sni); and the host name of the
-    /// instance in that of [`instance_sni`](Self::instance_sni). Case is folded, as RFC 6066 §3 makes SNI case-insensitive.
+    /// The service named by an SNI of this trust domain, if it has the form of [`service_sni`](Self::service_sni); and
+    /// the host name of the instance in that of [`instance_sni`](Self::instance_sni). Case is folded, as RFC 6066 §3
+    /// makes SNI case-insensitive.
     #[must_use]
     pub fn service_of_sni(&self, sni: &str) -> Option<(ServiceName, Option<Label>)> {
         let sni = sni.to_ascii_lowercase();
@@ -343,8 +345,8 @@ impl ServiceName {
         format!("{}.{}.svc.cluster.local", self.name, self.namespace)
     }
 
-    /// The service that a host name means within its cluster, as Kubernetes resolves it: `<name>.<namespace>`, with `.svc` and
-    /// `.svc.cluster.local` or without, and `<name>` alone in the caller's own `namespace`.
+    /// The service that a host name means within its cluster, as Kubernetes resolves it: `<name>.<namespace>`, with
+    /// `.svc` and `.svc.cluster.local` or without, and `<name>` alone in the caller's own `namespace`.
     #[must_use]
     pub fn from_cluster_host(host: &str, namespace: Option<&Label>) -> Option<Self> {
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();

@@ -7,8 +7,8 @@ const EXAMPLES_HEADING: &str = "Examples:\n";
 /// clap's default layout.
 const TEMPLATE: &str = "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}{after-help}";
 
-/// Keeps the lines of the examples whole, in `command` and all its subcommands, so that they can be copied from a terminal
-/// of any width. clap wraps `after_help`, but not the literal text of a template.
+/// Keeps the lines of the examples whole, in `command` and all its subcommands, so that they can be copied from a
+/// terminal of any width. clap wraps `after_help`, but not the literal text of a template.
 #[must_use]
 pub fn with_unwrapped_examples(command: Command) -> Command {
     with_template(command, TEMPLATE)

@@ -1,5 +1,5 @@
-//! The settings that commands, gateways and sidecars share: their types, defaults and bounds, the reader of their files,
-//! and the layout of help and logs.
+//! The settings that commands, gateways and sidecars share: their types, defaults and bounds, the reader of their
+//! files, and the layout of help and logs.
 //!
 //! The CLI commands depend on this crate instead of the data plane. It makes no Linux-specific calls, so they build for
 //! macOS.

@@ -1,7 +1,7 @@
 //! Reads a configuration file field by field.
 //!
-//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a [`ConfigSection`]
-//! is consumed field by field, and any field left over is reported as unknown.
+//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a
+//! [`ConfigSection`] is consumed field by field, and any field left over is reported as unknown.
 
 use std::convert::Infallible;
 use std::fmt;

@@ -50,7 +50,8 @@ pub struct NodeFile {
     /// acknowledged there and then forgot could be lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discarded: Vec<Blob>,
-    /// Whether the directory was rolled back, and lacks registry entries that the gateway had acknowledged. It has to join again.
+    /// Whether the directory was rolled back, and lacks registry entries that the gateway had acknowledged. It has to
+    /// join again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
     /// The reason why the gateway may use relays by default; `None` if its cluster joined before relays existed.

@@ -31,7 +31,8 @@ struct RootRequest {
     root: Blob,
 }
 
-/// Returns the digest of the gateway key that [`found_federation`] uses in this directory. Generates the key if there is none yet.
+/// Returns the digest of the gateway key that [`found_federation`] uses in this directory. Generates the key if there
+/// is none yet.
 ///
 /// # Errors
 /// [`EnrollError`] if the key cannot be generated or stored.

@@ -1,6 +1,7 @@
 //! Serves gateways that have been offline: confirms their membership, and issues new certificates.
 //!
-//! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a write.
+//! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a
+//! write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

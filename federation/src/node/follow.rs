@@ -175,8 +175,8 @@ pub(super) async fn follow_chosen_registry(supervisor: &Supervisor, cluster: &Cl
     Ok(())
 }
 
-/// Replaces the registry `local_registry` with the registry of `peer`. The replica stops first, so that its report includes every
-/// entry that it acknowledged.
+/// Replaces the registry `local_registry` with the registry of `peer`. The replica stops first, so that its report
+/// includes every entry that it acknowledged.
 async fn switch_registry(
     supervisor: &Supervisor,
     local_registry: &Registry,

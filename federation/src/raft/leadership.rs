@@ -73,7 +73,8 @@ impl Judgement {
 /// The members that can say whether a gateway votes.
 struct Witnesses {
     voters: Vec<PeerAddress>,
-    /// Members without a vote, from other clusters than the claimant's: a stolen cluster must not confirm its own gateway.
+    /// Members without a vote, from other clusters than the claimant's: a stolen cluster must not confirm its own
+    /// gateway.
     others: Vec<PeerAddress>,
 }
 

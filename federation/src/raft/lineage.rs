@@ -73,9 +73,9 @@ pub struct LineageCheck {
     competing_registry: Arc<Mutex<Option<CompetingRegistry>>>,
 }
 
-/// Cancelled when the log on disk lacks entries that this replica had acknowledged, for example because its virtual machine was
-/// reverted to a snapshot. Such a replica could vote twice in one term, or elect a leader that lacks committed entries, so that it
-/// stops taking part in the registry.
+/// Cancelled when the log on disk lacks entries that this replica had acknowledged, for example because its virtual
+/// machine was reverted to a snapshot. Such a replica could vote twice in one term, or elect a leader that lacks
+/// committed entries, so that it stops taking part in the registry.
 pub(crate) type RolledBack = CancellationToken;
 
 impl LineageCheck {
@@ -109,7 +109,8 @@ impl LineageCheck {
         self.registry.borrow().founded_at().or(self.origin.founded_at).map(|at| at.0)
     }
 
-    /// Whether a cluster is untrusted according to the registry or, if it has no role there, the stored [`BootstrapTrust`].
+    /// Whether a cluster is untrusted according to the registry or, if it has no role there, the stored
+    /// [`BootstrapTrust`].
     pub(crate) fn is_untrusted(&self, cluster: &ClusterName) -> bool {
         let registry = self.registry.borrow().clone();
         let is_known = registry.roles().is_some_and(|roles| roles.contains_key(cluster));

@@ -1,8 +1,8 @@
 //! The leader's management of learners and voters.
 //!
-//! The registry defines the members; the pure plan in [`isthmus_model::decision::voters`] chooses the voters. This task moves the
-//! Raft membership toward that plan, one step at a time, and only while this node leads. Every step follows from the
-//! current state alone, so a new leader continues where the last one stopped.
+//! The registry defines the members; the pure plan in [`isthmus_model::decision::voters`] chooses the voters. This task
+//! moves the Raft membership toward that plan, one step at a time, and only while this node leads. Every step follows
+//! from the current state alone, so a new leader continues where the last one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -364,7 +364,8 @@ pub(crate) async fn reconcile_membership(
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
             local.clocks.record_leading(leads);
-            // Until a new leader has applied an entry of its own term, its registry may lack a removal that it inherited.
+            // Until a new leader has applied an entry of its own term, its registry may lack a removal that it
+            // inherited.
             let is_current = metrics.last_applied.is_some_and(|applied| applied.leader_id.term == metrics.current_term);
             leads.then(|| MembershipView::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(
                 |mut view| {

@@ -145,8 +145,8 @@ impl RaftRpcError {
     }
 }
 
-/// The library backs off only from `Unreachable`. Every immediate error is reported as that, or the library would repeat the message
-/// thousands of times a second.
+/// The library backs off only from `Unreachable`. Every immediate error is reported as that, or the library would
+/// repeat the message thousands of times a second.
 impl From<RaftRpcError> for CallError {
     fn from(failure: RaftRpcError) -> Self {
         if failure.is_late() { NetworkError::new(&failure).into() } else { Unreachable::new(&failure).into() }

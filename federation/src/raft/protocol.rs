@@ -11,9 +11,9 @@
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
 //!
-//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`]) is written
-//! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
-//! ([`crate::raft::codec`]).
+//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`])
+//! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully
+//! understand ([`crate::raft::codec`]).
 
 use std::collections::BTreeMap;
 use std::fmt;

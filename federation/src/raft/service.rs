@@ -111,8 +111,8 @@ impl RaftService {
         Ok(ReceivedMessage { message, protocol, quorum_age_ms, acknowledged, last_log })
     }
 
-    /// Detects a data directory that was rolled back: this replica's, if its log ends before an entry that it acknowledged to the
-    /// leader, or the leader's, if its log ends before an entry that is committed.
+    /// Detects a data directory that was rolled back: this replica's, if its log ends before an entry that it
+    /// acknowledged to the leader, or the leader's, if its log ends before an entry that is committed.
     async fn check_rollback(
         &self,
         caller: &GatewayCaller,

@@ -1,5 +1,6 @@
-//! Commands are signed by the gateway that proposes them. Each replica verifies them when it applies the log, so that a leader with modified
-//! software cannot append entries in the name of another cluster. Snapshots are not signed, but compared (`snapshot/verification.rs`).
+//! Commands are signed by the gateway that proposes them. Each replica verifies them when it applies the log, so that a
+//! leader with modified software cannot append entries in the name of another cluster. Snapshots are not signed, but
+//! compared (`snapshot/verification.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ use isthmus_model::value::blob::Blob;
 use isthmus_wire::peer::CommandSignature;
 use tokio::sync::watch;
 
-/// Begins every signed text. Signatures of TLS handshakes, which the same key makes, begin with 64 spaces (RFC 8446 §4.4.3).
+/// Begins every signed text. Signatures of TLS handshakes, which the same key makes, begin with 64 spaces (RFC 8446
+/// §4.4.3).
 const CONTEXT: &[u8] = b"isthmus registry command\0";
 
 /// Signs this gateway's proposals. Clones share the sequence number.

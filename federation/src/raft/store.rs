@@ -1,8 +1,9 @@
 //! The replica's storage: one redb file with the log, the vote and the last snapshot.
 //!
-//! The registry itself lives in memory. It is rebuilt from the last snapshot or checkpoint and the log after it, which the Raft
-//! library replays on start; so an acknowledged write is on disk exactly once, in the log, and is synced before it is
-//! acknowledged. Records are JSON, and the file has a format number by which other versions recognize the layout.
+//! The registry itself lives in memory. It is rebuilt from the last snapshot or checkpoint and the log after it, which
+//! the Raft library replays on start; so an acknowledged write is on disk exactly once, in the log, and is synced
+//! before it is acknowledged. Records are JSON, and the file has a format number by which other versions recognize the
+//! layout.
 
 mod checkpoint;
 mod file;

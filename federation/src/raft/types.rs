@@ -56,8 +56,8 @@ pub enum Applied {
     Each(Vec<Result<Outcome, Refusal>>),
 }
 
-/// A snapshot in its disk and wire form: JSON of [`SnapshotImage`], with the digest that identifies it. Transfers share one
-/// copy.
+/// A snapshot in its disk and wire form: JSON of [`SnapshotImage`], with the digest that identifies it. Transfers share
+/// one copy.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     pub(crate) bytes: Arc<Vec<u8>>,

@@ -158,8 +158,8 @@ async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueue
     }
 }
 
-/// Returns when this replica stops leading in `term`. openraft 0.9 never answers a pending write whose log index is then covered by
-/// another leader's snapshot (databendlabs/openraft#1761).
+/// Returns when this replica stops leading in `term`. openraft 0.9 never answers a pending write whose log index is
+/// then covered by another leader's snapshot (databendlabs/openraft#1761).
 async fn wait_for_leadership_loss(
     term: LeaderId<NodeId>,
     mut leadership: watch::Receiver<RaftServerMetrics<NodeId, RaftPeer>>,

@@ -133,8 +133,8 @@ pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
     request.extensions().get::<RpcCaller>().and_then(|caller| caller.former.clone())
 }
 
-/// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
-/// because the end of such a connection is always noticed.
+/// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that counts as
+/// closed, because the end of such a connection is always noticed.
 #[must_use]
 pub fn caller_state<T>(request: &Request<T>) -> CallerState {
     request.extensions().get::<RpcCaller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {

@@ -40,8 +40,8 @@ use super::peer::PeerAddress;
 use super::route::{Connect, DialRoute, Wire};
 use super::serve::GATEWAY_WINDOW;
 
-/// The timeout of an HTTP/2 ping while other bytes still arrive. [`MonitoredConnection`] closes a connection that receives nothing
-/// much sooner.
+/// The timeout of an HTTP/2 ping while other bytes still arrive. [`MonitoredConnection`] closes a connection that
+/// receives nothing much sooner.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;

@@ -1,7 +1,8 @@
 //! The link to one gateway: its channel, its round trips, and the monitor of its connection.
 //!
-//! A connection is pinged only while a caller waits for the peer, and is closed when nobody uses it. The keep-alive of the
-//! gRPC library can do neither: its times are fixed, and it waits for a ping's answer even while other bytes arrive.
+//! A connection is pinged only while a caller waits for the peer, and is closed when nobody uses it. The keep-alive of
+//! the gRPC library can do neither: its times are fixed, and it waits for a ping's answer even while other bytes
+//! arrive.
 
 use std::future::pending;
 use std::io;

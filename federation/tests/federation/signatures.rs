@@ -19,8 +19,8 @@ use super::{Gateway, export, founder, joined, set_export};
 /// Concurrent writes: more than the number of signatures that the registry remembers for one gateway.
 const WRITES: usize = 200;
 
-/// Opens the registry of a stopped gateway. openraft's `shutdown` does not wait for the task of the state machine, which
-/// holds the file.
+/// Opens the registry of a stopped gateway. openraft's `shutdown` does not wait for the task of the state machine,
+/// which holds the file.
 async fn open_when_released(path: &Path) -> (LogStore, StateMachine) {
     let deadline = Instant::now() + HANG_GUARD;
     loop {

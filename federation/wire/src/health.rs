@@ -1,8 +1,8 @@
 //! The messages of the health stream, which carry the capacity of each service that a cluster exports.
 //!
-//! A stream starts with [`full_update`] and continues with [`delta_update`]. The receiver keeps one table per stream and passes
-//! each message to [`apply_delta`]. A [`heartbeat`] shows that the sender is alive when nothing changed. There are no
-//! sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
+//! A stream starts with [`full_update`] and continues with [`delta_update`]. The receiver keeps one table per stream
+//! and passes each message to [`apply_delta`]. A [`heartbeat`] shows that the sender is alive when nothing changed.
+//! There are no sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
 
 mod stream;
 pub mod summary;
@@ -29,7 +29,8 @@ use crate::{field, instances, peer, sidecars};
 
 /// The largest encoded [`HealthUpdate`]: [`EXPORTS_PER_CLUSTER_MAX`] services of at most 140 bytes each,
 /// [`INSTANCES_PER_CLUSTER_MAX`] instances of at most 750, [`VARIANTS_PER_CLUSTER_MAX`] variants of at most 700, and
-/// [`SIDECARS_PER_CLUSTER_MAX`] sidecars of at most 160. For gRPC's decoding limit, whose default of 4 MiB is too small.
+/// [`SIDECARS_PER_CLUSTER_MAX`] sidecars of at most 160. For gRPC's decoding limit, whose default of 4 MiB is too
+/// small.
 const HEALTH_UPDATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// A cluster's capacity, by service.

@@ -1,10 +1,10 @@
 //! The protobuf messages between gateways and to sidecars, and their fallible conversion to the model.
 //!
 //! [`peer`] and [`control`] are generated from `proto/`. Everything that a peer sends passes through a conversion of
-//! this crate before other code sees it: [`view`] for a sidecar's configuration, [`health`] and [`links`] for the health
-//! stream between gateways, [`quota`] for federation-wide rate limits, and [`telemetry`] for the telemetry of data planes. An
-//! [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`], [`ext_proc`] and
-//! [`istio_ca`] are third-party protocols.
+//! this crate before other code sees it: [`view`] for a sidecar's configuration, [`health`] and [`links`] for the
+//! health stream between gateways, [`quota`] for federation-wide rate limits, and [`telemetry`] for the telemetry of
+//! data planes. An [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`],
+//! [`ext_proc`] and [`istio_ca`] are third-party protocols.
 
 pub mod comparison;
 pub mod error;

@@ -166,7 +166,8 @@ pub struct Status {
     /// The ongoing failovers, evacuations and outages. Only with `?services=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ongoing: Option<Vec<Event>>,
-    /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services stay in use.
+    /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services
+    /// stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_stale_for_ms: Option<u64>,
     /// The virtual addresses of services, as this gateway listens on them.

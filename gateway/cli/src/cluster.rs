@@ -162,7 +162,8 @@ pub(super) enum Command {
     SetRole {
         /// The cluster
         cluster: ClusterName,
-        /// keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
+        /// keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or
+        /// untrusted (a guest that needs permission to call or export)
         role: ClusterRole,
     },
     /// Bind a cluster to a region

@@ -52,7 +52,8 @@ pub(super) struct CreateArgs {
     /// The federation's root, PEM
     #[arg(long, value_name = "FILE", requires = "federation")]
     root_cert: Option<PathBuf>,
-    /// The cluster's role: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
+    /// The cluster's role: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key
+    /// nor vote) or untrusted (a guest that needs permission to call or export)
     #[arg(long, default_value = "guest")]
     role: ClusterRole,
     /// Let the cluster administer the federation

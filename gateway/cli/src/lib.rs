@@ -127,7 +127,8 @@ struct Global {
         default_value = "unix:/var/lib/isthmus/admin.sock"
     )]
     admin: AdminAddress,
-    /// The context in the kubeconfig of the cluster to work on: a gateway in one of its pods answers, instead of --admin
+    /// The context in the kubeconfig of the cluster to work on: a gateway in one of its pods answers, instead of
+    /// --admin
     #[arg(long, global = true, value_name = "NAME", help_heading = GLOBAL)]
     context: Option<String>,
     /// The default namespace for names, and the filter for lists

@@ -1,7 +1,7 @@
 //! `isthmus setup`: sets up a gateway or a sidecar on this machine, under systemd.
 //!
-//! Each command makes a [`SetupPlan`], which `--dry-run` shows. Every file that is written begins with [`MARK`] or has a
-//! location of its own, so that `undo` can remove it.
+//! Each command makes a [`SetupPlan`], which `--dry-run` shows. Every file that is written begins with [`MARK`] or has
+//! a location of its own, so that `undo` can remove it.
 
 mod gateway;
 mod network;

@@ -86,7 +86,8 @@ struct GrantArgs {
     /// The network that joining gateways must come from, as the contacted gateway sees it
     #[arg(long, value_name = "CIDR", conflicts_with = "workload")]
     from: Option<IpNet>,
-    /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
+    /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest
+    /// (neither key nor vote) or untrusted (a guest that needs permission to call or export)
     #[arg(long, conflicts_with = "workload")]
     role: Option<ClusterRole>,
     /// Raise no alert while the new cluster is switched off; it is a guest unless --role says otherwise

@@ -41,7 +41,8 @@ pub fn obstacles(config: &GatewayConfig) -> Vec<String> {
                 "`{field}`: {} is not an address of this machine; set `address` or `{field}` to one that is",
                 address.ip()
             )),
-            // Other errors, such as for ports below 1024, may only mean that this user has fewer rights than the gateway.
+            // Other errors, such as for ports below 1024, may only mean that this user has fewer rights than the
+            // gateway.
             _ => {}
         }
     }

@@ -141,7 +141,8 @@ fn read_plugin_memory(top: &mut ConfigSection<'_>, source: Option<&CatalogSource
     top.scalar("plugin_memory", amount).map_or(NonZeroU64::new(default).expect("not zero"), |bytes| bytes.value)
 }
 
-/// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
+/// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team
+/// writes its own objects.
 fn read_trusted_namespaces(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
     let is_shared = matches!(source, Some(CatalogSource::Api(_)));
     read_trusted_list(top, "trusted_namespaces").unwrap_or(if is_shared {

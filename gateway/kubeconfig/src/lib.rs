@@ -46,7 +46,8 @@ struct KubeSession {
 }
 
 impl KubeCluster {
-    /// Finds the cluster of `context`. The default is the kubeconfig's current context, and then the cluster of this pod.
+    /// Finds the cluster of `context`. The default is the kubeconfig's current context, and then the cluster of this
+    /// pod.
     ///
     /// # Errors
     /// When the kubeconfig is invalid, or has no such context.

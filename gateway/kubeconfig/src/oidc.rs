@@ -50,7 +50,8 @@ pub(crate) async fn id_token(user: &str) -> anyhow::Result<(String, Timestamp)> 
     with_expiry(&tokens.id_token).context("the provider's ID token has no `exp`")
 }
 
-/// Keeps other commands from spending the same refresh token. The lock is on the directory, because the file is replaced.
+/// Keeps other commands from spending the same refresh token. The lock is on the directory, because the file is
+/// replaced.
 async fn lock_directory_of(file: &Path) -> Option<File> {
     let directory = File::open(file.canonicalize().ok()?.parent()?).ok()?;
     tokio::task::spawn_blocking(move || directory.lock().ok().map(|()| directory)).await.ok()?

@@ -28,7 +28,8 @@ impl Manifests {
         Self { trusted, ..Self::default() }
     }
 
-    /// Applies the newly parsed content of a file. Returns whether part of the update was deferred ([`FileIndex::update`]).
+    /// Applies the newly parsed content of a file. Returns whether part of the update was deferred
+    /// ([`FileIndex::update`]).
     pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: FileStability) -> bool {
         self.index.update(file, reading, patience)
     }

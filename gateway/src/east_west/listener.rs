@@ -121,7 +121,8 @@ impl EastWestListener {
         self.accepting.local_addr()
     }
 
-    /// Serves the port, and the connections that this gateway has opened to relays, until `shutdown`. Then drains sessions.
+    /// Serves the port, and the connections that this gateway has opened to relays, until `shutdown`. Then drains
+    /// sessions.
     pub(crate) async fn serve(
         self,
         plane: DataPlane,

@@ -1,4 +1,5 @@
-//! Writes events as Kubernetes Events: on the Service or ServiceImport that they are about, or else on the gateways' Service.
+//! Writes events as Kubernetes Events: on the Service or ServiceImport that they are about, or else on the gateways'
+//! Service.
 //!
 //! Every gateway writes Events, not only the Lease holder, because some events are visible to only one gateway. All
 //! gateways derive the same name for an event, so it appears once.

@@ -134,7 +134,8 @@ impl InjectionSettings {
         if let Some(reason) = unsuitable(spec) {
             return Injection::Left(format!("no sidecar was added: {reason}"));
         }
-        // Istio obeys this label before any annotation. It cannot be changed, because a workload's selector may contain it.
+        // Istio obeys this label before any annotation. It cannot be changed, because a workload's selector may contain
+        // it.
         if self.istio.is_some() && pod["metadata"]["labels"][ISTIO_INJECT] == "true" {
             return Injection::Left(format!(
                 "no sidecar was added: the label {ISTIO_INJECT} asks for Istio's; remove it"

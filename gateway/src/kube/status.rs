@@ -23,7 +23,8 @@ use super::{FailureBackoff, LeaderInputs};
 /// The interval for discovering the kind's CRD.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
 
-/// Delay between a change and the new status. The status depends on the catalog, whose own watch has to deliver the same change first.
+/// Delay between a change and the new status. The status depends on the catalog, whose own watch has to deliver the
+/// same change first.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// An object as last seen in the cluster.

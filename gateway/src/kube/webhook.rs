@@ -223,7 +223,8 @@ impl InPod {
     }
 }
 
-/// Whether a certificate has to be replaced: it is old or unreadable, or the clock was set back to before its beginning.
+/// Whether a certificate has to be replaced: it is old or unreadable, or the clock was set back to before its
+/// beginning.
 fn is_due(certificate: &[u8], now: SystemTime) -> bool {
     let begins = certificate_summary(certificate).map(|(_, ends)| ends - LIFETIME);
     !begins.is_ok_and(|begins| (begins - CLOCK_SKEW..begins + RENEW_AFTER).contains(&now))

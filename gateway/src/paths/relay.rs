@@ -1,7 +1,7 @@
 //! The relay: forwards connections only to members that have registered (attached) with this gateway.
 //!
-//! The relay reads only the server name. TLS runs between the caller and the attached cluster, so the relay cannot tell who
-//! calls: its limits are by target and source address.
+//! The relay reads only the server name. TLS runs between the caller and the attached cluster, so the relay cannot tell
+//! who calls: its limits are by target and source address.
 
 mod attachment;
 mod service;

@@ -48,8 +48,8 @@ impl Watchers {
     }
 }
 
-/// Converts a stream's request to a `WatchTerms`. Earlier versions expect to be watched back and do not report when they
-/// call, so they get `is_hub` and `is_calling`.
+/// Converts a stream's request to a `WatchTerms`. Earlier versions expect to be watched back and do not report when
+/// they call, so they get `is_hub` and `is_calling`.
 pub(super) fn requested_terms(terms: &watch::Sender<HealthRequest>) -> WatchTerms {
     let HealthRequest { is_quiet, interest, .. } = *terms.borrow();
     let Interest { is_calling, is_hub, is_first_hub, .. } =

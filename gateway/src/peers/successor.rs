@@ -1,7 +1,7 @@
 //! The wait of a stopping gateway for another one of its cluster.
 //!
-//! Each gateway reads the manifests and probes the instances by itself, so one may know a new instance before the others.
-//! If it stopped then, other clusters would lose the instance until the others have caught up.
+//! Each gateway reads the manifests and probes the instances by itself, so one may know a new instance before the
+//! others. If it stopped then, other clusters would lose the instance until the others have caught up.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 use super::HEARTBEAT_INTERVAL;
 use super::report::offered_services;
 
-/// The longest wait: a directory without notifications is read once a second, and a round of probes takes up to a second.
+/// The longest wait: a directory without notifications is read once a second, and a round of probes takes up to a
+/// second.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
 
 /// Waits until another gateway of the cluster reports as many ready instances as `view` has, if any is up.

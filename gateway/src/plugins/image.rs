@@ -125,7 +125,8 @@ impl OciClient<'_> {
         Ok((manifest.map_err(unreadable)?, sha256(&text)))
     }
 
-    /// Answers a registry's challenge: with the login, or with a pull token for it. Without a login, the token is anonymous.
+    /// Answers a registry's challenge: with the login, or with a pull token for it. Without a login, the token is
+    /// anonymous.
     async fn log_in(&self, asked: &str) -> Result<String, FetchError> {
         let refused = || self.login.refused(self.host);
         let login = self.login.at(self.host);

@@ -1,8 +1,8 @@
 //! Requests to a forward proxy that is a service, such as Squid: they name another host, in an absolute target or in a
 //! CONNECT, and must arrive so (RFC 9112 §3.2.2, §3.2.3).
 //!
-//! The stages see them like all requests, with that host in `Host`. A CONNECT has the form of an [`upgrade`](super::upgrade),
-//! because the application answers it, and not a data plane.
+//! The stages see them like all requests, with that host in `Host`. A CONNECT has the form of an
+//! [`upgrade`](super::upgrade), because the application answers it, and not a data plane.
 
 use h2::ext::Protocol;
 use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION};

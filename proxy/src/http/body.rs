@@ -207,7 +207,8 @@ impl Body {
         self.with_end_observer(PassiveGuard(held))
     }
 
-    /// Like [`hold_until_end`](Self::hold_until_end), but also notifies `held` when the body ends with trailers or an error.
+    /// Like [`hold_until_end`](Self::hold_until_end), but also notifies `held` when the body ends with trailers or an
+    /// error.
     #[must_use]
     pub(crate) fn with_end_observer(mut self, held: impl BodyGuard) -> Self {
         self.held = match self.held {

@@ -8,8 +8,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::replay::Upload;
 
-/// A body's deadline. It moves on while the client is still sending, as Envoy's route timeout begins only with the end of
-/// the request: a call that streams in both directions is not cut.
+/// A body's deadline. It moves on while the client is still sending, as Envoy's route timeout begins only with the end
+/// of the request: a call that streams in both directions is not cut.
 pub(crate) struct BodyDeadline {
     timer: Pin<Box<Sleep>>,
     timeout: Duration,

@@ -1,7 +1,8 @@
 //! The head of a request: its authority, its target and its framing.
 //!
-//! The codecs accept ambiguous messages (RFC 9112 §3.2, RFC 9113 §8.3.1): no host, two hosts, user information. They are errors here. The
-//! authority is forwarded as the client wrote it; its canonical form is only used to look up a service.
+//! The codecs accept ambiguous messages (RFC 9112 §3.2, RFC 9113 §8.3.1): no host, two hosts, user information. They
+//! are errors here. The authority is forwarded as the client wrote it; its canonical form is only used to look up a
+//! service.
 
 use std::net::Ipv6Addr;
 

@@ -17,8 +17,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::body::BodyError;
 
-/// How long an expired stream may take to send its response: a line of text that fits the socket's buffer, unless the client
-/// does not read at all.
+/// How long an expired stream may take to send its response: a line of text that fits the socket's buffer, unless the
+/// client does not read at all.
 const RESPOND_WITHIN: Duration = Duration::from_secs(1);
 
 tokio::task_local! {

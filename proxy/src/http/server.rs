@@ -26,7 +26,8 @@ pub const FIELDS_MAX: usize = 1_000;
 pub const HEAD_BYTES_MAX: usize = 96 * 1024;
 /// Bytes of a response's HTTP/1 head: as many as Google's load balancers take.
 pub const RESPONSE_HEAD_BYTES_MAX: usize = 128 * 1024;
-/// Decoded bytes of a client's HTTP/2 header list: those of an HTTP/1 head, and the 32 that HPACK counts for each field.
+/// Decoded bytes of a client's HTTP/2 header list: those of an HTTP/1 head, and the 32 that HPACK counts for each
+/// field.
 pub const HEADER_LIST_BYTES_MAX: u32 = 128 * 1024;
 /// The same from a data plane or an application, with room for any head and the fields that data planes add.
 pub const SHARED_HEADER_LIST_BYTES_MAX: u32 = 160 * 1024;
@@ -55,20 +56,21 @@ pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 /// Budget of `h2` for small frames queued on one client's connection. It counts the bytes by which each is shorter than
 /// 256, so a full window of 50-byte messages fits. They may all arrive before the first is read.
 pub const SMALL_FRAMES_BUDGET: usize = 5 * CONNECTION_WINDOW as usize;
-/// Receive window of a connection shared by many clients: 256 stream windows, so that clients that do not read do not stall the others. This
-/// is the bound, not the usual use: the requests that a service may have under way limit the unread bytes.
+/// Receive window of a connection shared by many clients: 256 stream windows, so that clients that do not read do not
+/// stall the others. This is the bound, not the usual use: the requests that a service may have under way limit the
+/// unread bytes.
 pub const SHARED_WINDOW: u32 = 256 * STREAM_WINDOW;
 /// Bytes of one frame between data planes: bulk needs few frames, and each takes about 10 ms at 100 Mbit/s.
 pub const SHARED_FRAME_MAX: u32 = 128 * 1024;
-/// Bytes that a session's TLS buffers at once: a frame with its header. The excess would need a record, a system call and a packet
-/// of its own. They are held only until the socket takes them.
+/// Bytes that a session's TLS buffers at once: a frame with its header. The excess would need a record, a system call
+/// and a packet of its own. They are held only until the socket takes them.
 pub const SHARED_RECORDS_MAX: usize = SHARED_FRAME_MAX as usize + 1024;
 /// Bytes of one frame from a client: the protocol's default. gRPC Go takes 16 KiB too.
 pub(super) const FRAME_MAX: u32 = 16 * 1024;
 /// Bytes buffered per stream between data planes when the peer does not read.
 pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
-/// The same for a client: 16 MiB if it reads none of its streams, and there may be thousands of clients. Streams are no slower for it,
-/// because it holds only bytes that wait for the socket, not those in flight.
+/// The same for a client: 16 MiB if it reads none of its streams, and there may be thousands of clients. Streams are no
+/// slower for it, because it holds only bytes that wait for the socket, not those in flight.
 pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);
@@ -118,8 +120,8 @@ impl PeerKind {
     }
 }
 
-/// The end of the wait for a client's next request, in milliseconds after the connection began. The timer checks it when
-/// it fires, so that requests need not reset the timer.
+/// The end of the wait for a client's next request, in milliseconds after the connection began. The timer checks it
+/// when it fires, so that requests need not reset the timer.
 pub(super) struct IdleDeadline {
     began: Instant,
     until: AtomicU64,
@@ -167,8 +169,8 @@ pub type Handler = Arc<dyn Fn(Request<RequestBody>) -> Answering + Send + Sync>;
 /// A pending response.
 pub type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// Serves one client's requests in the given version. `quiet` is the idle timeout of a client from outside: for its connection
-/// with HTTP/1, for each stream with HTTP/2.
+/// Serves one client's requests in the given version. `quiet` is the idle timeout of a client from outside: for its
+/// connection with HTTP/1, for each stream with HTTP/2.
 pub async fn serve_client(
     stream: Prefixed<BoxedStream>,
     protocol: DownstreamProtocol,

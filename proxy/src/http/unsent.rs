@@ -21,7 +21,8 @@ use crate::net::flow_control::Stalled;
 /// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
 /// planes, for which slow peers need a while.
 pub const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// For how many of these periods the client may send nothing: in total [`REPLAYED_WITHIN`](super::replay::REPLAYED_WITHIN).
+/// For how many of these periods the client may send nothing: in total
+/// [`REPLAYED_WITHIN`](super::replay::REPLAYED_WITHIN).
 const SILENT_MAX: u32 = 6;
 
 /// The progress of sending a body.

@@ -1,10 +1,10 @@
 //! Requests that switch their connection to another protocol: WebSocket above all.
 //!
-//! HTTP/1.1 asks for it with `Upgrade` (RFC 9110 §7.8), HTTP/2 with an extended CONNECT (RFC 8441). Within and between data planes such
-//! a request always has the latter form, and is accepted by a 101.
+//! HTTP/1.1 asks for it with `Upgrade` (RFC 9110 §7.8), HTTP/2 with an extended CONNECT (RFC 8441). Within and between
+//! data planes such a request always has the latter form, and is accepted by a 101.
 //!
-//! An `Upgrade` to `h2c` or TLS is dropped, which RFC 9110 allows: further requests would pass unread. Some clients ask for TLS with
-//! every request, and accept a plain response.
+//! An `Upgrade` to `h2c` or TLS is dropped, which RFC 9110 allows: further requests would pass unread. Some clients ask
+//! for TLS with every request, and accept a plain response.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;

@@ -1,8 +1,8 @@
 //! A workload's redirected connections to addresses that are no service's.
 //!
 //! With the policy `allow_any`, a connection passes untouched unless an entry has its host, with rules or as HTTP,
-//! whose requests are counted. With `registry_only`, it is closed unless an entry has its host. The host is the one in the first request or in the
-//! ClientHello. A connection that names none is recognized by its address.
+//! whose requests are counted. With `registry_only`, it is closed unless an entry has its host. The host is the one in
+//! the first request or in the ClientHello. A connection that names none is recognized by its address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -66,7 +66,8 @@ impl Listener {
             let called = call.map_or(CalledDestination::Passthrough, |call| CalledDestination::External(call.name()));
             PassthroughTarget { called, addresses: &addresses, tls: None, tcp: TcpSettings::default() }
         };
-        // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that speaks first.
+        // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that
+        // speaks first.
         let (is_listed, is_free) = (view.outside.has_port(original.port()), !is_restricted && rules.is_none());
         let may_pass = (is_restricted && self.is_instance(&plane, &view, original))
             || (is_free && (!is_listed || OPAQUE_PORTS.contains(&original.port())));
@@ -174,8 +175,8 @@ fn has_http(view: &View, port: u16) -> bool {
     view.outside.entries().filter_map(|(_, entry)| entry.port(port)).any(|port| port.protocol.is_http())
 }
 
-/// Reads until the client has named its host, or will not. If an entry takes requests at the port, a silent client may be
-/// one that connects ahead of time, and is awaited: its requests must not pass without their TLS.
+/// Reads until the client has named its host, or will not. If an entry takes requests at the port, a silent client may
+/// be one that connects ahead of time, and is awaited: its requests must not pass without their TLS.
 async fn open(
     plane: &DataPlane,
     mut stream: TcpStream,
@@ -214,7 +215,8 @@ async fn open(
     Ok(SniffedConnection { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(preface.rest(), stream)) })
 }
 
-/// Reads the head of the first request. Returns the bytes, and its `Host`, unless it is meant for a proxy at that address.
+/// Reads the head of the first request. Returns the bytes, and its `Host`, unless it is meant for a proxy at that
+/// address.
 async fn first_host(read: Bytes, stream: &mut TcpStream) -> io::Result<(Bytes, Option<Authority>)> {
     let (mut head, mut searched) = (BytesMut::from(read), 0_usize);
     while !head[searched.saturating_sub(2)..].windows(2).any(|two| two == b"\n\r" || two == b"\n\n") {

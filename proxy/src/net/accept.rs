@@ -1,5 +1,5 @@
-//! Accepting connections: binding, limits and graceful shutdown. Every listener does this before it reads a byte, except DNS, which has
-//! no data plane.
+//! Accepting connections: binding, limits and graceful shutdown. Every listener does this before it reads a byte,
+//! except DNS, which has no data plane.
 
 mod redirected;
 
@@ -29,8 +29,8 @@ use crate::on_wake::OnWake;
 /// does not spin until some are freed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a process that was just killed may hold its addresses: the kernel closes its sockets only after it has freed
-/// its memory.
+/// How long a process that was just killed may hold its addresses: the kernel closes its sockets only after it has
+/// freed its memory.
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(2);
 /// Pause between two attempts to bind.
 const REBIND_PAUSE: Duration = Duration::from_millis(20);
@@ -131,8 +131,8 @@ pub(crate) struct Tasks {
 impl Lifetime {
     /// Runs `task` until it ends or is stopped.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed first: spawning moves a future a few times, and an async block has room for it twice. One type for all also means that the
-        // code that runs tasks is compiled once.
+        // Boxed first: spawning moves a future a few times, and an async block has room for it twice. One type for all
+        // also means that the code that runs tasks is compiled once.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
         let stop = OnWake::new(self.stop.clone().cancelled_owned());
         self.tasks.spawn(async move {
@@ -262,7 +262,8 @@ impl ListenSocket for UnixListener {
     }
 }
 
-/// Gives each connection to `admit` until `shutdown`, one at a time: further ones wait in the kernel's queue while `admit` does.
+/// Gives each connection to `admit` until `shutdown`, one at a time: further ones wait in the kernel's queue while
+/// `admit` does.
 pub async fn accept_each<L: ListenSocket, F: Future<Output = ()>>(
     listener: &mut L,
     shutdown: &CancellationToken,
@@ -301,7 +302,8 @@ const BACKLOG: i32 = 1_024;
 /// Pause before binding is retried. Another process may have taken the address while the listener was closed.
 const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Listens always, or only while `open` is true. While it is closed, the address is not bound and connections are refused.
+/// Listens always, or only while `open` is true. While it is closed, the address is not bound and connections are
+/// refused.
 #[derive(Debug)]
 pub(super) struct GatedListener {
     local: SocketAddr,
@@ -397,8 +399,8 @@ fn listen(address: SocketAddr, address_kind: AddressKind) -> io::Result<TcpListe
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // A restart must not wait for the connections of the last process to time out.
     socket.set_reuse_address(true)?;
-    // Linux lets an IPv4 socket bind any address of a local route, but an IPv6 socket only an interface's. IPv4 does not
-    // need the option; without it, a range that is not routed here is an error.
+    // Linux lets an IPv4 socket bind any address of a local route, but an IPv6 socket only an interface's. IPv4 does
+    // not need the option; without it, a range that is not routed here is an error.
     if address_kind == AddressKind::RoutedRange && address.is_ipv6() {
         socket.set_freebind_v6(true)?;
     }

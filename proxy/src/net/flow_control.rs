@@ -14,7 +14,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with 64 KiB.
+/// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with
+/// 64 KiB.
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The total bytes that stalled streams may buffer before windows shrink. It is a soft limit: 2,000 stalled streams
 /// buffer five times as much.

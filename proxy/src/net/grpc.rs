@@ -12,7 +12,8 @@ pub(crate) trait GrpcIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> GrpcIo for T {}
 
-/// A channel that lasts as long as `connection`. The endpoint's scheme has to be `http`, so that tonic adds no TLS of its own.
+/// A channel that lasts as long as `connection`. The endpoint's scheme has to be `http`, so that tonic adds no TLS of
+/// its own.
 pub(crate) async fn channel(endpoint: Endpoint, connection: Box<dyn GrpcIo>) -> Result<Channel, Error> {
     let mut connection = Some(TokioIo::new(connection));
     let once = service_fn(move |_| {

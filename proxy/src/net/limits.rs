@@ -1,5 +1,5 @@
-//! Connection limits of a listener, or of several listeners together: in total, per source, and for connections that are
-//! not yet authenticated.
+//! Connection limits of a listener, or of several listeners together: in total, per source, and for connections that
+//! are not yet authenticated.
 //!
 //! A connection is *pending* until its TLS handshake is complete or its first data arrives. Above the limit, the oldest
 //! pending connection of the source with the most of them is closed. So ten thousand silent connections evict each

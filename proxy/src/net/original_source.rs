@@ -1,8 +1,8 @@
 //! Connects to the application from its caller's address, without privileges.
 //!
-//! For the caller `a.b.c.d`, the sidecar binds to `127.b.c.d` and sets the time to live to `a`. A rule of `isthmus-proxy redirect`
-//! puts the first byte back. Without that rule the application would take the caller for localhost, so a datagram tests it
-//! before each connection, and again before the caller's first byte passes.
+//! For the caller `a.b.c.d`, the sidecar binds to `127.b.c.d` and sets the time to live to `a`. A rule of
+//! `isthmus-proxy redirect` puts the first byte back. Without that rule the application would take the caller for
+//! localhost, so a datagram tests it before each connection, and again before the caller's first byte passes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

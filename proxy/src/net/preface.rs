@@ -1,5 +1,6 @@
 //! Reads the first bytes of a connection and keeps them: the client's address, from a load balancer's header
-//! ([`proxy_protocol`](super::proxy_protocol)), and the server name, from the ClientHello ([`client_hello`](super::client_hello)).
+//! ([`proxy_protocol`](super::proxy_protocol)), and the server name, from the ClientHello
+//! ([`client_hello`](super::client_hello)).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -165,8 +166,8 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
         timeout_at(deadline, read).await.unwrap_or(Err(OpeningError::Timeout))
     }
 
-    /// Reads until `needed` bytes are buffered. They are parsed only when they can be complete, so that single bytes cost only
-    /// their reads.
+    /// Reads until `needed` bytes are buffered. They are parsed only when they can be complete, so that single bytes
+    /// cost only their reads.
     async fn fill(&mut self, needed: usize) -> Result<(), OpeningError> {
         while self.bytes.len() < needed {
             if self.bytes.capacity() == self.bytes.len() {
@@ -184,8 +185,8 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
     }
 }
 
-/// The load balancers of one listener. They must send a PROXY header; other peers must not. The header is not auto-detected (§2 of its
-/// specification): a client that could add or omit it would choose its own address.
+/// The load balancers of one listener. They must send a PROXY header; other peers must not. The header is not
+/// auto-detected (§2 of its specification): a client that could add or omit it would choose its own address.
 #[derive(Debug)]
 pub struct LoadBalancers {
     networks: Vec<IpNet>,
@@ -202,8 +203,8 @@ impl LoadBalancers {
         Self { networks: networks.to_vec(), setting, is_logged: AtomicBool::new(false) }
     }
 
-    /// The client's address: from a listed load balancer's header, else `peer`. The connection counts against it from then on. `None`,
-    /// counted by reason, when the header is invalid or a limit is reached.
+    /// The client's address: from a listed load balancer's header, else `peer`. The connection counts against it from
+    /// then on. `None`, counted by reason, when the header is invalid or a limit is reached.
     pub async fn client(
         &self,
         opening: &mut Preface<'_, TcpStream>,
@@ -237,8 +238,8 @@ impl LoadBalancers {
         self.networks.iter().any(|network| network.contains(&peer))
     }
 
-    /// Logs a load balancer that sends no valid header: every connection through it fails. Logged once, because the next
-    /// ones fail alike.
+    /// Logs a load balancer that sends no valid header: every connection through it fails. Logged once, because the
+    /// next ones fail alike.
     fn note<T>(&self, peer: SocketAddr, parsed_header: &Result<T, OpeningError>) {
         match parsed_header {
             Ok(_) => self.is_logged.store(false, Ordering::Relaxed),

@@ -1,5 +1,5 @@
-//! TCP connections and streams: connecting, original destinations, putting back bytes read too early, and one type for all kinds of
-//! streams.
+//! TCP connections and streams: connecting, original destinations, putting back bytes read too early, and one type for
+//! all kinds of streams.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -86,8 +86,8 @@ pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     if same { None } else { Some(original) }
 }
 
-/// Sets `TCP_USER_TIMEOUT` (tcp(7)): the system breaks `stream` when the peer does not take written data within `after`,
-/// so that a peer that is gone or does not read cannot hold it for ever. Idle connections are not affected.
+/// Sets `TCP_USER_TIMEOUT` (tcp(7)): the system breaks `stream` when the peer does not take written data within
+/// `after`, so that a peer that is gone or does not read cannot hold it for ever. Idle connections are not affected.
 pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
     if let Some(Err(error)) =
         stream.kernel_socket().map(|socket| SockRef::from(socket).set_tcp_user_timeout(Some(after)))
@@ -96,8 +96,8 @@ pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
     }
 }
 
-/// Sends TCP keepalive probes while `socket` is idle, so that NATs keep their entry and a peer that has vanished is noticed.
-/// The connections of a listener inherit this.
+/// Sends TCP keepalive probes while `socket` is idle, so that NATs keep their entry and a peer that has vanished is
+/// noticed. The connections of a listener inherit this.
 pub fn enable_keepalive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, probes }: Keepalive) {
     let [time, interval] = [time_secs, interval_secs].map(|seconds| Duration::from_secs(seconds.into()));
     let probes = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(probes.into());
@@ -145,8 +145,8 @@ fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     }
 }
 
-/// A stream. One boxed type for all kinds: servers would be compiled again for each, which costs a hundred kilobytes of memory in every
-/// sidecar. An indirect call is cheap beside the read or write itself.
+/// A stream. One boxed type for all kinds: servers would be compiled again for each, which costs a hundred kilobytes of
+/// memory in every sidecar. An indirect call is cheap beside the read or write itself.
 pub type BoxedStream = Box<dyn ByteStream>;
 
 /// The trait of a [`BoxedStream`].

@@ -1,7 +1,7 @@
 //! Moves bytes between two sockets: `splice` through a pipe, so that they never enter this process.
 //!
-//! The first bytes are copied, because creating a pipe costs more than copying a handshake and a few requests. When the system
-//! has no pipe to give, all bytes are copied.
+//! The first bytes are copied, because creating a pipe costs more than copying a handshake and a few requests. When the
+//! system has no pipe to give, all bytes are copied.
 
 use std::future::poll_fn;
 use std::io::{self, Read};
@@ -216,8 +216,8 @@ impl OneWay<'_> {
         Poll::Ready(Ok((read.len() as u64, read[written..].to_vec())))
     }
 
-    /// Splices until the source ends. The pipe is empty before each fill, so a fill that would block waits for the source,
-    /// never for the pipe.
+    /// Splices until the source ends. The pipe is empty before each fill, so a fill that would block waits for the
+    /// source, never for the pipe.
     async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
         let (from, to): (&tokio::net::TcpStream, &tokio::net::TcpStream) = (self.from.as_ref(), self.to.as_ref());

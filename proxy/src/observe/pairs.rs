@@ -60,7 +60,8 @@ pub(crate) enum CalledDestination {
     #[default]
     Unknown,
     Service(ServiceName),
-    /// An external host, as its ServiceEntry names it. A name that the client wrote would let it make any number of series.
+    /// An external host, as its ServiceEntry names it. A name that the client wrote would let it make any number of
+    /// series.
     External(Arc<str>),
     /// An address that is not the federation's.
     Passthrough,

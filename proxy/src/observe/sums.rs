@@ -10,7 +10,8 @@ use super::flow::{CLIENT_LEFT, NONE};
 use super::pairs::{CallProtocol, CalledDestination, Pair, PairCounts, PairEnd, PairOutcome, Pairs, ReporterSide};
 use super::peer::GATEWAY_NAMESPACE;
 
-/// The gRPC statuses that are the server's fault: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+/// The gRPC statuses that are the server's fault: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
+/// DATA_LOSS.
 pub(super) const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
 
 impl Pairs {

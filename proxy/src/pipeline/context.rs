@@ -1,5 +1,5 @@
-//! The types that all pipeline stages share: the [`Connection`], the [`Exchange`] of one request, its [`RequestRecord`], and
-//! the [`Error`] that ends it. This module depends on no stage.
+//! The types that all pipeline stages share: the [`Connection`], the [`Exchange`] of one request, its
+//! [`RequestRecord`], and the [`Error`] that ends it. This module depends on no stage.
 
 mod connection;
 mod destination;

@@ -1,9 +1,9 @@
 //! Calls to external hosts: those of the ServiceEntries that apply to the client.
 //!
 //! Requests are forwarded without the mesh's caller headers; other protocols use CONNECT, whose bytes pass unparsed. A
-//! host with routes or a traffic policy is turned into a [`Service`] whose instances are its addresses, so that timeouts,
-//! retries and outlier detection are those of all requests. Loopback, link-local and reserved addresses are left out,
-//! whether they come from DNS or from a ServiceEntry.
+//! host with routes or a traffic policy is turned into a [`Service`] whose instances are its addresses, so that
+//! timeouts, retries and outlier detection are those of all requests. Loopback, link-local and reserved addresses are
+//! left out, whether they come from DNS or from a ServiceEntry.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -183,8 +183,8 @@ impl ExternalCall {
     }
 }
 
-/// Returns the name under which a host's balancer and metrics are kept. It is that of the ServiceEntry's host, and not the
-/// one that was called, so that clients cannot create any number of them below a wildcard.
+/// Returns the name under which a host's balancer and metrics are kept. It is that of the ServiceEntry's host, and not
+/// the one that was called, so that clients cannot create any number of them below a wildcard.
 fn service_name(host: &str, port: u16) -> ServiceName {
     let mut hasher = DefaultHasher::new();
     (host, port).hash(&mut hasher);

@@ -238,8 +238,8 @@ pub(super) async fn to_application(
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, protocol, host);
     let over_tls = outgoing.tls_pool(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.application_pool());
-    // An HTTP/2 server may refuse a stream that was already sent, and one that is taken for HTTP/1 the whole request. The
-    // body is buffered for resending.
+    // An HTTP/2 server may refuse a stream that was already sent, and one that is taken for HTTP/1 the whole request.
+    // The body is buffered for resending.
     let may_be_http2 = || outgoing.is_http2 || outgoing.prefers_http2 || is_grpc_web(outgoing.head.headers());
     let is_kept = !received.is_end_stream() && may_be_http2();
     outgoing.body = if is_kept { Box::pin(Replay::prepare(received)).await? } else { Replay::unbuffered(received) };

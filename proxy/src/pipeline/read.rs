@@ -87,8 +87,8 @@ pub(super) fn read_request_head(
     Ok(())
 }
 
-/// Whether a request that was sent to a service's own address names another host in its target. The service is a forward
-/// proxy then.
+/// Whether a request that was sent to a service's own address names another host in its target. The service is a
+/// forward proxy then.
 fn is_for_others(scope: &ConnectionScope, request: &Request<RequestBody>) -> bool {
     // Every request of HTTP/2 has an authority.
     let named = request.uri().authority().filter(|_| request.version() < Version::HTTP_2 || is_connect(request));

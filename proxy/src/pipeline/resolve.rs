@@ -97,9 +97,9 @@ fn resolve_external(connection: &Connection, authority: Authority, is_connect: b
     Ok(call)
 }
 
-/// Finds the entry for a connection that was redirected from `original`: by the host that the client names, or else by that
-/// address. A restricted workload reaches the address that it chose only if the entry has it: it could name a listed host
-/// and connect to any other.
+/// Finds the entry for a connection that was redirected from `original`: by the host that the client names, or else by
+/// that address. A restricted workload reaches the address that it chose only if the entry has it: it could name a
+/// listed host and connect to any other.
 pub(crate) fn resolve_redirected(
     view: &View,
     named: Option<Authority>,

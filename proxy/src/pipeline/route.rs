@@ -184,7 +184,8 @@ pub(crate) struct CalledPort {
     pub(crate) port: u16,
 }
 
-/// Chooses a rule's backend for a request, with its header changes. `origin` is the destination that was called, if any.
+/// Chooses a rule's backend for a request, with its header changes. `origin` is the destination that was called, if
+/// any.
 pub(super) async fn resolve_rule<'a>(
     plane: &DataPlane,
     rule: &'a RouteRule,

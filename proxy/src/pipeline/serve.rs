@@ -53,7 +53,8 @@ impl Connection {
         })
     }
 
-    /// Reads from a client that is expected to speak HTTP, until its version is known. `None` if it sends nothing in time.
+    /// Reads from a client that is expected to speak HTTP, until its version is known. `None` if it sends nothing in
+    /// time.
     pub(super) async fn detect_http_version(&self, stream: &mut BoxedStream) -> Option<Detected> {
         let mut detector = Detector::default();
         let read = self.while_pending(detector.read_http_version(stream, HEAD_WITHIN)).await?;

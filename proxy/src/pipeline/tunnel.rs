@@ -103,7 +103,8 @@ fn follows_routes(destination: &ServiceDestination) -> Option<bool> {
     routes.for_connections(port, protocol).filter(|_| !protocol.is_http())
 }
 
-/// Serves a connection that follows TCPRoutes or TLSRoutes. Its bytes pass unread, even if the port declares no protocol.
+/// Serves a connection that follows TCPRoutes or TLSRoutes. Its bytes pass unread, even if the port declares no
+/// protocol.
 async fn serve_routed(
     connection: Connection,
     called: ServiceDestination,
@@ -167,8 +168,9 @@ fn log_end(destination: &ServiceDestination, copied: io::Result<()>) {
     }
 }
 
-/// Serves a connection for a port without a declared protocol: as requests if it turns out to be HTTP, else as bytes. `opened` is the
-/// stream to the instance, if it was opened already; otherwise it is opened when the client waits for the server to speak.
+/// Serves a connection for a port without a declared protocol: as requests if it turns out to be HTTP, else as bytes.
+/// `opened` is the stream to the instance, if it was opened already; otherwise it is opened when the client waits for
+/// the server to speak.
 fn detect_and_serve(
     connection: Connection,
     destination: ServiceDestination,

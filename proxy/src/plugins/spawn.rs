@@ -9,8 +9,8 @@ use tokio::net::UnixStream;
 use tokio::task::spawn_blocking;
 
 const PROGRAM: &str = "isthmus-wasm";
-/// The socket of `isthmus-wasm.socket`: systemd starts a process for each connection, with a user of its own. A child would inherit
-/// `MemoryDenyWriteExecute` from the data plane's unit, and could not compile.
+/// The socket of `isthmus-wasm.socket`: systemd starts a process for each connection, with a user of its own. A child
+/// would inherit `MemoryDenyWriteExecute` from the data plane's unit, and could not compile.
 const UNIT_SOCKET: &str = "/run/isthmus-wasm.sock";
 
 /// A process that runs a plug-in. `None` if systemd started it; it then exits when its socket closes.

@@ -1,4 +1,5 @@
-//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::decision::quota`] has the algorithm.
+//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::decision::quota`] has the
+//! algorithm.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

@@ -52,8 +52,8 @@ fn explain_error(said: &str) -> String {
     format!("nft refused the rules; {cause} {}", said.trim())
 }
 
-/// A running `nft` that owns a table. No other program can change that table, `nft flush ruleset` skips it, and the kernel
-/// deletes it when its owner ends. Needs Linux 5.12 and nft 0.9.9.
+/// A running `nft` that owns a table. No other program can change that table, `nft flush ruleset` skips it, and the
+/// kernel deletes it when its owner ends. Needs Linux 5.12 and nft 0.9.9.
 pub(super) struct NftProcess {
     nft: Child,
     output: BufReader<PipeReader>,

@@ -13,8 +13,8 @@ use crate::net::redirect_check;
 /// Destinations that `--all` leaves out: link-local ones, which have the metadata and identity services of clouds and
 /// node-local DNS, and the addresses of those services in the IPv6 networks of AWS and Google Cloud.
 const NODE_LOCAL: [&str; 4] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/112", "fd20:ce::254/128"];
-/// The usual priority of destination NAT, at which container engines publish ports. The first translation of a connection
-/// wins, and among equal priorities the newest chain is first.
+/// The usual priority of destination NAT, at which container engines publish ports. The first translation of a
+/// connection wins, and among equal priorities the newest chain is first.
 const DSTNAT: i32 = -100;
 const GATEWAY_PRIORITY: i32 = DSTNAT - 5;
 /// Precedes the gateway's chains, so that on a shared machine the sidecar gets the machine's own calls.

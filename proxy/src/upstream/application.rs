@@ -37,7 +37,8 @@ use crate::net::tcp::TcpStream;
 use crate::upstream::session::SessionSendError;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
-/// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried instead.
+/// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried
+/// instead.
 pub const CONNECT_WITHIN: Duration = Duration::from_millis(2_500);
 
 /// The maximum number of retries of a request that an HTTP/2 application did not process: it refused the stream, or

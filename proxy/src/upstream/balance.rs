@@ -1,10 +1,10 @@
 //! Load balancing: chooses the upstream for a request.
 //!
 //! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
-//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a while
-//! (`outcome`, [`outliers`], `hangs`). Calls leave a cluster that does worse than another ([`crate::comparisons`]).
-//! Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
-//! a failed request is retried.
+//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a
+//! while (`outcome`, [`outliers`], `hangs`). Calls leave a cluster that does worse than another
+//! ([`crate::comparisons`]). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when
+//! and where a failed request is retried.
 
 pub mod attempts;
 mod candidates;

@@ -72,7 +72,8 @@ pub enum DialError {
     /// TLS failed: a certificate is untrusted, missing or of the wrong identity, or the peer does not speak HTTP/2.
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
-    /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next hop.
+    /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next
+    /// hop.
     #[error(
         "no session with {0}: the connection was closed during the handshake; if that address is a proxy, check its next hop"
     )]
@@ -199,8 +200,8 @@ impl Dial {
         opened
     }
 
-    /// Waits up to [`VIEW_UPDATE_WAIT`] for the view to authorize the unexpected identity `stranger` for the service. The
-    /// other cluster's gateway learns of new instances before this view does.
+    /// Waits up to [`VIEW_UPDATE_WAIT`] for the view to authorize the unexpected identity `stranger` for the service.
+    /// The other cluster's gateway learns of new instances before this view does.
     async fn is_introduced(&mut self, stranger: &SpiffeId, mut view: watch::Receiver<Arc<View>>) -> bool {
         let Upstream::Remote { backend, .. } = &mut self.destination else { return false };
         if stranger.trust_domain.cluster != backend.cluster.name {

@@ -1,4 +1,5 @@
-//! Connections to instances that have a sidecar of Istio: mutual TLS to the application's port, as Istio's clients open it.
+//! Connections to instances that have a sidecar of Istio: mutual TLS to the application's port, as Istio's clients open
+//! it.
 
 use std::collections::HashMap;
 use std::io;

@@ -16,7 +16,8 @@ use super::streams::{StreamCount, StreamGuard};
 use crate::http::h1::client::Http1ClientConnection;
 use crate::http::h2::client::Sender;
 
-/// The default idle timeout. It is below that of common servers (5 s), so that a request does not race with the server's close.
+/// The default idle timeout. It is below that of common servers (5 s), so that a request does not race with the
+/// server's close.
 pub const IDLE_MAX: Duration = Duration::from_secs(4);
 /// The longest idle timeout that a rule can set: Istio's default.
 const IDLE_SET_MAX: Duration = Duration::from_secs(3600);
@@ -25,8 +26,8 @@ pub(super) const FRESH_MAX: Duration = Duration::from_millis(900);
 /// The maximum number of connections to one address. Istio has no limit, and long polls over HTTP/1 need one each.
 /// All of them may be idle: responses to many clients come in bursts, and their next requests would open new ones.
 pub const CONNECTIONS_PER_ADDRESS: usize = 16_384;
-/// Streams that an HTTP/2 application is assumed to allow until it sends its limit: the recommended minimum (RFC 9113 §6.5.2),
-/// and the default of `h2`.
+/// Streams that an HTTP/2 application is assumed to allow until it sends its limit: the recommended minimum (RFC 9113
+/// §6.5.2), and the default of `h2`.
 const STREAMS_ASSUMED: usize = 100;
 
 /// Open and idle connections by address. Addresses without connections are removed, which bounds the table.
@@ -53,7 +54,8 @@ struct Idle {
     used: Http1,
 }
 
-/// An HTTP/1 connection. It must not be dropped while the pool is locked, because dropping its [`PoolSlot`] takes the lock.
+/// An HTTP/1 connection. It must not be dropped while the pool is locked, because dropping its [`PoolSlot`] takes the
+/// lock.
 pub(super) struct Http1 {
     pub(super) connection: Http1ClientConnection,
     /// The identity of the pool that opened the connection.

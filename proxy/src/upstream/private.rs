@@ -20,8 +20,8 @@ use crate::upstream::session::PrivateSession;
 /// Authentication schemes whose login holds for the connection.
 const SCHEMES: [&str; 2] = ["ntlm", "negotiate"];
 
-/// Whether a message is part of a login that holds for its connection. `field` is `Authorization` for requests and `WWW-Authenticate` for
-/// responses.
+/// Whether a message is part of a login that holds for its connection. `field` is `Authorization` for requests and
+/// `WWW-Authenticate` for responses.
 pub(crate) fn logs_connection_in(headers: &HeaderMap, field: HeaderName) -> bool {
     let values = headers.get_all(field).iter();
     // A response may list several schemes in one field.

@@ -48,8 +48,8 @@ pub const SESSIONS_MAX: usize = 32;
 pub const DESTINATIONS_MAX: usize = 4_096;
 /// The maximum number of a service's remote sidecars with sessions, unless requests have to go to particular ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
-/// The maximum number of refusals remembered by `record_refusal`. Each lasts until the next dial, which mostly follows at
-/// once.
+/// The maximum number of refusals remembered by `record_refusal`. Each lasts until the next dial, which mostly follows
+/// at once.
 const REFUSALS_MAX: usize = 256;
 /// How long a request waits for the overdue dial of a dedicated session before it shares a session with a long stream.
 /// A lost SYN is retransmitted after one second.
@@ -297,7 +297,8 @@ impl SessionPool {
         self.0.slots.lock().known_path(destination)?.round_trip().median()
     }
 
-    /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
+    /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a
+    /// session.
     pub(crate) fn session_readiness(
         &self,
         destination: &Upstream,

@@ -1,6 +1,7 @@
 //! An instance of the plug-in, and the callbacks by which it sees requests.
 //!
-//! When a callback fails, its request fails, and a new instance starts. The other requests continue there, from their headers.
+//! When a callback fails, its request fails, and a new instance starts. The other requests continue there, from their
+//! headers.
 
 use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::to_plugin::Message as In;

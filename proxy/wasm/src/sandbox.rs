@@ -103,7 +103,8 @@ fn limit(resource: Resource, most: u64) -> wasmtime::Result<()> {
     Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
 }
 
-/// Applies rules that allow nothing: no file, no TCP port, no signal to others. Returns whether the kernel enforces them.
+/// Applies rules that allow nothing: no file, no TCP port, no signal to others. Returns whether the kernel enforces
+/// them.
 fn forbid_files() -> wasmtime::Result<bool> {
     let rules = Ruleset::default()
         .handle_access(AccessFs::from_all(LANDLOCK))?

@@ -19,7 +19,8 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 const CLIENT: &str = "spiffe://peers/client";
 const SERVER: &str = "spiffe://peers/server";
 
-/// An authority, whose certificate is in `ca.pem`, and those of both halves in `client.pem` and `server.pem`, with their keys.
+/// An authority, whose certificate is in `ca.pem`, and those of both halves in `client.pem` and `server.pem`, with
+/// their keys.
 pub(crate) struct Trust {
     roots: RootCertStore,
 }

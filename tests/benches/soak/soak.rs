@@ -1,8 +1,9 @@
 //! A soak test: checks for leaks and unexpected failures over minutes of mixed load and constant churn.
 //!
 //! Three clusters run as real processes, with clients of every kind. Two services have five instances, which are
-//! withdrawn, killed and restarted in turn. Run it with `cargo bench --profile dist -p isthmus --bench soak -- MINUTES`. A run shorter
-//! than [`LONG`] checks for errors and only for gross growth. CI does such a run, with the test build.
+//! withdrawn, killed and restarted in turn. Run it with `cargo bench --profile dist -p isthmus --bench soak --
+//! MINUTES`. A run shorter than [`LONG`] checks for errors and only for gross growth. CI does such a run, with the test
+//! build.
 
 mod app;
 mod faults;

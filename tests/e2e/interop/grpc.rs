@@ -1,5 +1,5 @@
-//! gRPC's own interoperability tests (`doc/interop-test-descriptions.md` of the grpc repository), with the client and the server
-//! that come with its Ruby library, which is that of C++ underneath.
+//! gRPC's own interoperability tests (`doc/interop-test-descriptions.md` of the grpc repository), with the client and
+//! the server that come with its Ruby library, which is that of C++ underneath.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};

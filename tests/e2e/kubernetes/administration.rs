@@ -58,7 +58,8 @@ impl GuideShell {
         self.run(&format!("kubectl config use-context {context} > /dev/null\n{block}")).await
     }
 
-    /// Follows a guide from its installation to its failover, and returns the services that answered, each with its cluster.
+    /// Follows a guide from its installation to its failover, and returns the services that answered, each with its
+    /// cluster.
     async fn fail_over(&mut self, clusters: &[Kubernetes; 2]) -> Vec<String> {
         self.run_block("--found").await;
         for cluster in clusters {

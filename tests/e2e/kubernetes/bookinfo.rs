@@ -1,4 +1,5 @@
-//! Istio's sample application as it is published: `ISTHMUS_TEST_BOOKINFO` is the path of its `bookinfo.yaml`. Its images run `bookinfo.py`.
+//! Istio's sample application as it is published: `ISTHMUS_TEST_BOOKINFO` is the path of its `bookinfo.yaml`. Its
+//! images run `bookinfo.py`.
 
 use std::path::Path;
 
@@ -79,7 +80,8 @@ async fn bookinfo_runs_unchanged() {
     kubectl("delete namespace bookinfo --wait=false").await;
 }
 
-/// As Istio's documentation shows it: the user jason sees the reviews with stars, which are version 2, and others version 1.
+/// As Istio's documentation shows it: the user jason sees the reviews with stars, which are version 2, and others
+/// version 1.
 async fn route(cluster: &Kubernetes, manifest: &Path) {
     let kubectl = async |args: &str| cluster.kubectl(["-n", "bookinfo"].into_iter().chain(args.split(' ')), "").await;
     let rules = manifest.ancestors().nth(3).expect("it is below the sample's directory").join("networking");

@@ -1,4 +1,5 @@
-//! The demands that the conformance suite of the Multi-Cluster Services API (KEP-1645), release v0.5.0, makes of two clusters.
+//! The demands that the conformance suite of the Multi-Cluster Services API (KEP-1645), release v0.5.0, makes of two
+//! clusters.
 
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! The recipes of docs/how-to/databases.md, with the real programs: etcd, Valkey with Sentinel, and PostgreSQL, each in both clusters.
+//! The recipes of docs/how-to/databases.md, with the real programs: etcd, Valkey with Sentinel, and PostgreSQL, each in
+//! both clusters.
 
 use std::net::IpAddr;
 use std::time::Duration;

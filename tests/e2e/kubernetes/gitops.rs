@@ -1,7 +1,8 @@
-//! The federation of docs/how-to/gitops.md: two clusters are made from files alone, and each in turn is deleted and built again.
+//! The federation of docs/how-to/gitops.md: two clusters are made from files alone, and each in turn is deleted and
+//! built again.
 //!
-//! Their load balancers behave as that of k3s, which gives an address only to a Service with a ready pod. The test takes the
-//! last two clusters of `.ci/losses`.
+//! Their load balancers behave as that of k3s, which gives an address only to a Service with a ready pod. The test
+//! takes the last two clusters of `.ci/losses`.
 
 use std::fs::{read_to_string, write};
 use std::path::Path;

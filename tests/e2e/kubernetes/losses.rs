@@ -1,5 +1,5 @@
-//! A node and then a whole cluster are lost under load. `.ci/losses` starts the three clusters that this needs; the first
-//! has three nodes.
+//! A node and then a whole cluster are lost under load. `.ci/losses` starts the three clusters that this needs; the
+//! first has three nodes.
 
 use std::time::{Duration, Instant};
 

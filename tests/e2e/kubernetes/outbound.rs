@@ -1,5 +1,5 @@
-//! The outbound policy `registryOnly`, on Kubernetes: a pod with a sidecar reaches external hosts only if a ServiceEntry lists them. The API
-//! server of the other cluster is such a host, under a name that the test gives it.
+//! The outbound policy `registryOnly`, on Kubernetes: a pod with a sidecar reaches external hosts only if a
+//! ServiceEntry lists them. The API server of the other cluster is such a host, under a name that the test gives it.
 
 use isthmus_tests::harness::wait_until;
 

@@ -45,8 +45,8 @@ impl Netns {
         run("ip", &[&["netns", "exec", &self.0, command], args].concat())
     }
 
-    /// Sets the `/etc/hosts` of the processes that `ip netns exec` starts. The file is overwritten in place, because they have
-    /// it mounted.
+    /// Sets the `/etc/hosts` of the processes that `ip netns exec` starts. The file is overwritten in place, because
+    /// they have it mounted.
     ///
     /// # Errors
     /// When it cannot be written.

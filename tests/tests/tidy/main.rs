@@ -388,8 +388,8 @@ fn the_sidecar_stays_small() {
     assert_none(&heavy, "the proxy must not depend on these, not even through others");
 }
 
-/// The libraries of the selected packages, each in a line with its features. Cargo gives a library every feature that one
-/// of these packages asks for.
+/// The libraries of the selected packages, each in a line with its features. Cargo gives a library every feature that
+/// one of these packages asks for.
 fn libraries(selection: &[&str]) -> BTreeSet<String> {
     let tree = cargo(
         &[&["tree", "--offline", "--color", "never", "--prefix", "none", "--format", "{p} {f}"], selection].concat(),

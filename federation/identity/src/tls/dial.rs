@@ -200,8 +200,8 @@ fn overall_timeout<A, C, H>(all: &[DialAttempt<A, C, H>]) -> Duration {
     relayed.filter_map(time).max().unwrap_or(DIAL_TIMEOUT)
 }
 
-/// Returns the first connection whose handshake succeeds, with its address. `candidates` returns the paths, best first, and
-/// is called repeatedly because the paths may change during the dial.
+/// Returns the first connection whose handshake succeeds, with its address. `candidates` returns the paths, best first,
+/// and is called repeatedly because the paths may change during the dial.
 ///
 /// # Errors
 /// When all paths have failed, the error of the direct attempt that got furthest. Ties go to the latest attempt,

@@ -68,7 +68,8 @@ impl IstioCredentials {
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone()).build();
         let signer = sign::any_ecdsa_type(&key.to_rustls()).map_err(|_| IdentityError::Key)?;
         let own = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, signer)));
-        // It has no ALPN protocols, so it never chooses `istio-peer-exchange`, after which Istio sends bytes of its own.
+        // It has no ALPN protocols, so it never chooses `istio-peer-exchange`, after which Istio sends bytes of its
+        // own.
         let mut server = ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&version::TLS13])
             .expect("the provider has TLS 1.3 suites")

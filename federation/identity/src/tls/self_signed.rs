@@ -1,5 +1,5 @@
-//! A self-signed server certificate for the Kubernetes webhook, whose clients are configured to trust it. The federation's intermediates may
-//! not sign DNS names of a cluster.
+//! A self-signed server certificate for the Kubernetes webhook, whose clients are configured to trust it. The
+//! federation's intermediates may not sign DNS names of a cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

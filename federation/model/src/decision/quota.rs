@@ -215,8 +215,8 @@ impl Count {
         (wanted > ONE_A_SECOND / 1_000).then_some(Usage { quota, index, used, wanted })
     }
 
-    /// Call this when the data plane attaches to a gateway, also to the same one again. The gateways still count the usage that was reported
-    /// before, so that only later usage is reported.
+    /// Call this when the data plane attaches to a gateway, also to the same one again. The gateways still count the
+    /// usage that was reported before, so that only later usage is reported.
     pub fn reattach(&mut self) {
         self.before = self.reported;
     }

@@ -120,8 +120,8 @@ fn best_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimit
     let may_share = voter_count <= with_siblings;
     let mut chosen = VoterSet::default();
     while chosen.members.len() < voter_count {
-        // Prefer responsive gateways of the cluster with the fewest voters; then current voters; then the region, and the
-        // zone in it, with the fewest voters; then the nearest, and the oldest member.
+        // Prefer responsive gateways of the cluster with the fewest voters; then current voters; then the region, and
+        // the zone in it, with the fewest voters; then the nearest, and the oldest member.
         let best = waiting
             .iter()
             .enumerate()

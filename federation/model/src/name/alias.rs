@@ -1,7 +1,7 @@
 //! Aliases: additional addresses of a service, each for a subset of its instances.
 //!
-//! The registry and Kubernetes assign addresses by service name. An alias gets its address under a name of its own, which
-//! is derived from the service's. The hash is SHA-256, so that no member can make two aliases share an address.
+//! The registry and Kubernetes assign addresses by service name. An alias gets its address under a name of its own,
+//! which is derived from the service's. The hash is SHA-256, so that no member can make two aliases share an address.
 
 use std::fmt;
 

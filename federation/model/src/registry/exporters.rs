@@ -1,5 +1,5 @@
-//! Rules that restrict which clusters may export a namespace or a service. Without a rule, a trusted member may export a
-//! service and so receive a share of its traffic.
+//! Rules that restrict which clusters may export a namespace or a service. Without a rule, a trusted member may export
+//! a service and so receive a share of its traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Restoring the registry from a backup, on one gateway, after the replicas were lost.
 //!
-//! Entries committed after the backup are lost and unknown. Node ids and addresses that may have been assigned since are
-//! skipped, and join tokens that may have been used since are revoked. The restored registry gets a random id, its
+//! Entries committed after the backup are lost and unknown. Node ids and addresses that may have been assigned since
+//! are skipped, and join tokens that may have been used since are revoked. The restored registry gets a random id, its
 //! lineage, which distinguishes its replicas from those of the lost registry.
 
 use std::collections::BTreeMap;

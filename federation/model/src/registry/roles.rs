@@ -1,7 +1,7 @@
 //! The role of each cluster: whether it keeps the root's key, votes, and exports services.
 //!
-//! A registry of version 0.2.0 has no roles until an administrator sets the first one, so that an upgrade gives no cluster
-//! more than it had, and can be rolled back.
+//! A registry of version 0.2.0 has no roles until an administrator sets the first one, so that an upgrade gives no
+//! cluster more than it had, and can be rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Signed commands: the registry's leader cannot write in the name of other clusters.
 //!
-//! Only the numbers are checked here. The signatures themselves are verified where the log is applied, before [`Registry::apply`].
+//! Only the numbers are checked here. The signatures themselves are verified where the log is applied, before
+//! [`Registry::apply`].
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};

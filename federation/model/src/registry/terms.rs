@@ -129,8 +129,8 @@ impl Registry {
         }
     }
 
-    /// Removes the terms of `departed_cluster` and of clusters that left earlier. A cluster keeps its terms while it has a
-    /// credential with which to rejoin.
+    /// Removes the terms of `departed_cluster` and of clusters that left earlier. A cluster keeps its terms while it
+    /// has a credential with which to rejoin.
     pub(super) fn forget_terms(&mut self, departed_cluster: &ClusterName) {
         let Some(mut all) = self.terms().cloned() else { return };
         all.retain(|cluster, _| {

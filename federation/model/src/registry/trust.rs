@@ -1,7 +1,7 @@
 //! The federation's roots of trust, the custody of their keys, and root rotation.
 //!
-//! A root's key is either sealed to its keepers, so that each can sign and no other gateway can read it, or kept offline
-//! by the operator. This module only stores the envelopes; they are sealed and opened elsewhere.
+//! A root's key is either sealed to its keepers, so that each can sign and no other gateway can read it, or kept
+//! offline by the operator. This module only stores the envelopes; they are sealed and opened elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 

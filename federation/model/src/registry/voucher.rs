@@ -26,8 +26,8 @@ impl Registry {
         self.withdrawn.get(cluster).is_some_and(|withdrawn| withdrawn.contains_key(token))
     }
 
-    /// Whether `key` is, or was, a signing key of one of the cluster's gateways. Records are kept until the key's certificate has
-    /// expired, which is 30 days after its usual renewal.
+    /// Whether `key` is, or was, a signing key of one of the cluster's gateways. Records are kept until the key's
+    /// certificate has expired, which is 30 days after its usual renewal.
     #[must_use]
     pub fn has_signed_for(&self, cluster: &ClusterName, key: &Digest) -> bool {
         let own = self.nodes.values().filter(|node| node.cluster == *cluster);
@@ -35,7 +35,8 @@ impl Registry {
             || self.retiring.get(key).is_some_and(|retiring| retiring.cluster == *cluster)
     }
 
-    /// The time of the earliest revocation on record, if the cluster's list is full and earlier ones may have been dropped.
+    /// The time of the earliest revocation on record, if the cluster's list is full and earlier ones may have been
+    /// dropped.
     #[must_use]
     pub fn forgets_withdrawn_before(&self, cluster: &ClusterName) -> Option<UnixMillis> {
         let withdrawn = self.withdrawn.get(cluster).filter(|withdrawn| withdrawn.len() >= WITHDRAWN_PER_CLUSTER_MAX)?;

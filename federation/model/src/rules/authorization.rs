@@ -8,8 +8,9 @@
 //!
 //! An unknown value, such as the address of a caller in another cluster, equals none of the values that a rule lists,
 //! and an `ALLOW` policy that excludes values does not match it. On TCP connections, HTTP conditions count as met in
-//! `DENY` policies and as unmet in `ALLOW` policies. The absence of a token is known, and meets every exclusion. If applications can interpret a path in several ways, one matching
-//! interpretation is enough to deny, and all must match to allow.
+//! `DENY` policies and as unmet in `ALLOW` policies. The absence of a token is known, and meets every exclusion. If
+//! applications can interpret a path in several ways, one matching interpretation is enough to deny, and all must match
+//! to allow.
 //!
 //! Patterns are valid by construction ([`Pattern`]). Code that reads rules from an outside source checks their size
 //! with [`AccessRules::check_size`].

@@ -215,7 +215,8 @@ pub struct RouteRule {
     pub retry: Option<Retry>,
     /// The CORS policy. `None` leaves CORS to the application.
     pub cors: Option<Arc<Cors>>,
-    /// Services that get copies of requests (`RequestMirror`). The weight is the share of copied requests, out of [`WEIGHT_MAX`].
+    /// Services that get copies of requests (`RequestMirror`). The weight is the share of copied requests, out of
+    /// [`WEIGHT_MAX`].
     pub mirrors: Vec<RouteBackend>,
     /// Fault injection.
     #[serde(default)]

@@ -125,8 +125,8 @@ pub enum CaBundleRef {
     ConfigMap(NamespacedName),
     /// A Secret.
     Secret(NamespacedName),
-    /// The Secret `NAME-cacert` beside this one, or this one if there is none, as in Istio. Never both: the `ca.crt` of a
-    /// certificate's Secret often is the authority of servers.
+    /// The Secret `NAME-cacert` beside this one, or this one if there is none, as in Istio. Never both: the `ca.crt` of
+    /// a certificate's Secret often is the authority of servers.
     BesideSecret(NamespacedName),
 }
 

@@ -58,7 +58,8 @@ impl From<NameError> for PatternError {
 }
 
 impl Pattern {
-    /// Reads a pattern of SPIFFE IDs in canonical form: `spiffe://us-east.acme.mesh/ns/shop/sa/*`, `*/ns/shop/sa/reviews`.
+    /// Reads a pattern of SPIFFE IDs in canonical form: `spiffe://us-east.acme.mesh/ns/shop/sa/*`,
+    /// `*/ns/shop/sa/reviews`.
     ///
     /// # Errors
     /// [`PatternError`].
@@ -123,7 +124,8 @@ impl Pattern {
         }
     }
 
-    /// Reads a pattern of paths, which must be in the canonical form in which paths are compared ([`crate::rules::path`]).
+    /// Reads a pattern of paths, which must be in the canonical form in which paths are compared
+    /// ([`crate::rules::path`]).
     ///
     /// # Errors
     /// [`PatternError`].

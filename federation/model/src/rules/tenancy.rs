@@ -20,9 +20,10 @@ pub fn is_root(namespace: &Label) -> bool {
     ROOT_NAMESPACES.contains(&namespace.as_str())
 }
 
-/// Returns the namespaces whose VirtualServices and DestinationRules a client follows for a host of the namespace `home`,
-/// in order of precedence: its own, the host's, and the root namespaces (Istio's `model/push_context.go`). Istio follows
-/// VirtualServices of any namespace, with which one team could redirect another's calls. A gateway is no `client`.
+/// Returns the namespaces whose VirtualServices and DestinationRules a client follows for a host of the namespace
+/// `home`, in order of precedence: its own, the host's, and the root namespaces (Istio's `model/push_context.go`).
+/// Istio follows VirtualServices of any namespace, with which one team could redirect another's calls. A gateway is no
+/// `client`.
 pub fn rule_namespaces<'a>(client: Option<&'a Label>, home: &'a Label) -> impl Iterator<Item = &'a str> {
     let client = client.filter(|client| *client != home).map(Label::as_str);
     let roots = ROOT_NAMESPACES.into_iter().filter(move |root| *root != home.as_str() && Some(*root) != client);

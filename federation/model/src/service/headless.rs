@@ -19,7 +19,8 @@ pub const EXPORTED_INSTANCES_MAX: usize = 64;
 /// A ready instance of a headless service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedInstance {
-    /// Its name within service and cluster: the pod's host name, or its address with dashes. The addresses of a dual-stack pod share it.
+    /// Its name within service and cluster: the pod's host name, or its address with dashes. The addresses of a
+    /// dual-stack pod share it.
     pub hostname: Label,
     /// Its address.
     pub address: IpAddr,

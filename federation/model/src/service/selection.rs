@@ -19,7 +19,8 @@ pub type Labels = BTreeMap<String, String>;
 /// Maximum number of a pod's labels that are advertised to other clusters: `version`, and the labels that its Service
 /// names.
 pub const LABELS_MAX: usize = 4;
-/// The longest name or value of such a label. Kubernetes allows longer names, which nobody is known to use for versions.
+/// The longest name or value of such a label. Kubernetes allows longer names, which nobody is known to use for
+/// versions.
 pub const LABEL_TEXT_LEN_MAX: usize = 63;
 /// Maximum number of variants of one service that are advertised to other clusters.
 pub const VARIANTS_PER_SERVICE_MAX: usize = 16;
@@ -179,8 +180,8 @@ impl Selection {
     }
 
     /// Returns the label in the server name: `is--<variant>-<clients>`, the same with `-plain`,
-    /// `is--one-<sidecar>-<variant>`, `is--same-<sidecar>`, or a host name. `None` if all instances are selected. Gateways that do not know a
-    /// form close the connection.
+    /// `is--one-<sidecar>-<variant>`, `is--same-<sidecar>`, or a host name. `None` if all instances are selected.
+    /// Gateways that do not know a form close the connection.
     #[must_use]
     pub fn label(&self) -> Option<Label> {
         let text = match self {

@@ -321,8 +321,8 @@ impl Service {
         }
     }
 
-    /// Like [`for_selection`](Self::for_selection), but falls back to the whole variant if the selected instances accept no
-    /// traffic, which the caller may not know yet.
+    /// Like [`for_selection`](Self::for_selection), but falls back to the whole variant if the selected instances
+    /// accept no traffic, which the caller may not know yet.
     #[must_use]
     pub fn selected_or_fallback(&self, cluster: &ClusterName, selection: &Selection) -> Self {
         let selected = self.for_selection(cluster, selection);

@@ -1,7 +1,8 @@
-//! Leadership transfer (§3.10 of Ongaro's thesis): a leader hands over before it stops, and to a voter that is much nearer
-//! to the others, because a leader waits for them with every write.
+//! Leadership transfer (§3.10 of Ongaro's thesis): a leader hands over before it stops, and to a voter that is much
+//! nearer to the others, because a leader waits for them with every write.
 //!
-//! The Raft library cannot transfer leadership. A transfer delays writes by about a second; an election after a loss takes two to four.
+//! The Raft library cannot transfer leadership. A transfer delays writes by about a second; an election after a loss
+//! takes two to four.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

@@ -33,8 +33,8 @@ use crate::rpc::caller::GatewayCaller;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::PeerAddress;
 
-/// Pause before each request to build a snapshot. A snapshot that was just installed counts by then, and the Raft library ignores requests while it
-/// builds another one.
+/// Pause before each request to build a snapshot. A snapshot that was just installed counts by then, and the Raft
+/// library ignores requests while it builds another one.
 const BUILD_PAUSE: Duration = Duration::from_secs(1);
 /// Gateways that are asked about one snapshot. The next check asks others.
 const WITNESSES_MAX: usize = 15;

@@ -1,8 +1,8 @@
 //! The applied state at a replica's last orderly stop, so that its next start replays no log.
 //!
-//! A replay verifies every signature again, and each join has left the whole membership in the log. A snapshot cannot take
-//! this role, because all replicas must build theirs at the same positions. A checkpoint is only a cache: the log stays, and
-//! other versions ignore it.
+//! A replay verifies every signature again, and each join has left the whole membership in the log. A snapshot cannot
+//! take this role, because all replicas must build theirs at the same positions. A checkpoint is only a cache: the log
+//! stays, and other versions ignore it.
 
 use std::sync::Arc;
 

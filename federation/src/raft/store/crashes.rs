@@ -1,4 +1,5 @@
-//! Crashes the store after each sync of each operation, and checks that the replica starts again with everything it acknowledged.
+//! Crashes the store after each sync of each operation, and checks that the replica starts again with everything it
+//! acknowledged.
 
 use std::sync::Arc;
 
@@ -87,7 +88,8 @@ async fn later() -> Snapshot<RegistryRaft> {
     machine.get_snapshot_builder().await.build_snapshot().await.expect("builds")
 }
 
-/// Starts the Raft library on the file. Returns the last log index, and the registry with all committed entries applied.
+/// Starts the Raft library on the file. Returns the last log index, and the registry with all committed entries
+/// applied.
 async fn start(path: &Path) -> (Option<u64>, Arc<Registry>) {
     let (mut log, mut machine) = open(path, &Disk::Real).expect("opens again");
     let registry = machine.watch();

@@ -124,7 +124,8 @@ impl Disk {
         }
     }
 
-    /// Runs a blocking operation: on a thread of its own or, in a simulation, as a task on this thread, which is repeatable.
+    /// Runs a blocking operation: on a thread of its own or, in a simulation, as a task on this thread, which is
+    /// repeatable.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

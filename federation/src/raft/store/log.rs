@@ -105,8 +105,8 @@ pub(super) fn drop_purged(transaction: &WriteTransaction, snapshot: Option<LogId
     Ok(())
 }
 
-/// Reverts a purge whose snapshot was not completely written when the process ended. The commit mark moves back to the last entry
-/// that is left; the leader sends the rest again.
+/// Reverts a purge whose snapshot was not completely written when the process ended. The commit mark moves back to the
+/// last entry that is left; the leader sends the rest again.
 pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> Result<(), StoreFileError> {
     if last_purged(file)?.index() <= snapshot.index() {
         return Ok(());

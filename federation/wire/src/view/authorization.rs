@@ -44,8 +44,8 @@ pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
 /// The first version of the rule format with templates for principals.
 const TEMPLATES_FORM: u32 = 6;
 
-/// Returns the rules for a sidecar that would refuse a template, and the whole update with it. A template stands for the
-/// other clusters, beside a pattern for the own one.
+/// Returns the rules for a sidecar that would refuse a template, and the whole update with it. A template stands for
+/// the other clusters, beside a pattern for the own one.
 fn without_templates(says: &AccessRules) -> Arc<AccessRules> {
     let mut says = says.clone();
     for AuthzRule { from, when, .. } in &mut says.rules {

@@ -70,7 +70,8 @@ pub(crate) struct Args {
     /// Join the federation of this kubeconfig context's cluster
     #[arg(long, value_name = "CONTEXT", conflicts_with = "found")]
     join_via: Option<String>,
-    /// The cluster's role: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
+    /// The cluster's role: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key
+    /// nor vote) or untrusted (a guest that needs permission to call or export)
     #[arg(long, requires = "join_via")]
     role: Option<ClusterRole>,
     #[command(flatten)]

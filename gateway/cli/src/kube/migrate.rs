@@ -1,6 +1,7 @@
 //! `isthmus migrate plan`: what changes when a cluster moves from Istio or Linkerd.
 //!
-//! `inventory` reads the cluster, and a [`ClusterSurvey`] has a gateway's parsers judge its objects. The other modules are pure.
+//! `inventory` reads the cluster, and a [`ClusterSurvey`] has a gateway's parsers judge its objects. The other modules
+//! are pure.
 
 mod inventory;
 mod linkerd;

@@ -101,7 +101,8 @@ async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     problem_in_log_line(line.trim()).map_or_else(|| "starting".to_owned(), |text| printable(&text))
 }
 
-/// Returns the message of a log line with its cause, if it is a warning or an error, or says what the gateway waits for.
+/// Returns the message of a log line with its cause, if it is a warning or an error, or says what the gateway waits
+/// for.
 fn problem_in_log_line(line: &str) -> Option<String> {
     if let Some(fatal) = line.strip_prefix("isthmus: ") {
         return Some(fatal.to_owned());

@@ -42,7 +42,8 @@ pub(super) async fn own_classes(client: &Client) -> Vec<Value> {
     own.map(|class| class.name_any().into()).chain([INGRESS.into()]).collect()
 }
 
-/// Lists the objects of each kind, without the Gateways and ListenerSets of other software. Skips kinds that the cluster lacks, or that the user may not list.
+/// Lists the objects of each kind, without the Gateways and ListenerSets of other software. Skips kinds that the
+/// cluster lacks, or that the user may not list.
 pub(super) async fn objects(client: &Client) -> Vec<(&'static str, ApiResource, Vec<DynamicObject>)> {
     let (mut found, classes, mut gateways) = (Vec::new(), own_classes(client).await, Vec::new());
     for (group, kind) in KINDS {

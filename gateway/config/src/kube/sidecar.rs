@@ -55,8 +55,8 @@ pub fn other_mesh(spec: &Value) -> Option<&'static str> {
     OTHER_MESHES.into_iter().find(is_there)
 }
 
-/// Whether a pod's `metadata` declines a sidecar, also in the words of Istio or Linkerd. The own label has precedence, then
-/// Istio's label (`pkg/kube/inject/inject.go`, `injectRequired`).
+/// Whether a pod's `metadata` declines a sidecar, also in the words of Istio or Linkerd. The own label has precedence,
+/// then Istio's label (`pkg/kube/inject/inject.go`, `injectRequired`).
 #[must_use]
 pub fn declines_sidecar(metadata: &Value) -> bool {
     let (labels, annotations) = (&metadata["labels"], &metadata["annotations"]);

@@ -1,5 +1,5 @@
-//! Replaces the rules of VirtualServices that `delegate` with the rules of the VirtualServices that they name, as Istio's
-//! `model/virtualservice.go` does.
+//! Replaces the rules of VirtualServices that `delegate` with the rules of the VirtualServices that they name, as
+//! Istio's `model/virtualservice.go` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,7 +2,8 @@
 //!
 //! A service's endpoints are the instances of every EndpointSlice that has its name in the label
 //! `kubernetes.io/service-name`, and the WorkloadEntries that it selects; ports are matched by name. A service is
-//! exported while a ServiceExport of its name exists, whichever of the two came first, or while its namespace exports it.
+//! exported while a ServiceExport of its name exists, whichever of the two came first, or while its namespace exports
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

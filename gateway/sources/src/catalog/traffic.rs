@@ -32,8 +32,8 @@ pub(super) type DestinationRule<'a> = (&'a ObjectKey, &'a DestinationRecord);
 pub(super) struct Followed<'a>(Vec<&'a DestinationRecord>);
 
 impl<'a> Followed<'a> {
-    /// Selects from the `rules` for a host of the namespace `service_namespace`. The first namespace that has any decides, and in it
-    /// the most specific host (Istio's `model/push_context.go`, `destinationRule`).
+    /// Selects from the `rules` for a host of the namespace `service_namespace`. The first namespace that has any
+    /// decides, and in it the most specific host (Istio's `model/push_context.go`, `destinationRule`).
     pub(super) fn for_client(client: Option<&Label>, service_namespace: &Label, rules: &[DestinationRule<'a>]) -> Self {
         let rank = |rule: &DestinationRecord| match &rule.host {
             RuleHost::Service(_) => Some((true, usize::MAX)),

@@ -192,8 +192,8 @@ pub(super) fn counted<'a>(
     counted
 }
 
-/// Attaches a route. It gets a copy for each Gateway, whose policies apply to it, and for listeners with different hosts.
-/// The additional copies have names that no object can have.
+/// Attaches a route. It gets a copy for each Gateway, whose policies apply to it, and for listeners with different
+/// hosts. The additional copies have names that no object can have.
 pub(super) fn attach(
     name: &RouteName,
     route: &HttpRoute,

@@ -40,8 +40,8 @@ pub const CLAIMS_ANNOTATION: &str = "isthmus.dev/hosts";
 pub const ISTIO_ONLY: &str = "istio";
 const GROUP: &str = "gateway.networking.k8s.io";
 
-/// The prefixes for the names of Istio's Gateways and of ListenerSets, among those of Gateways. No Kubernetes object has a
-/// slash in its name.
+/// The prefixes for the names of Istio's Gateways and of ListenerSets, among those of Gateways. No Kubernetes object
+/// has a slash in its name.
 const ISTIO: &str = "istio/";
 const SET: &str = "set/";
 

@@ -86,7 +86,8 @@ impl ClusterSurvey {
         let mut survey = Self { catalog: index.catalog(), remarks: BTreeMap::new() };
         for problem in index.problems_up_to(PROBLEMS_MAX).list {
             let Some(object) = problem.object else { return Err(problem.reason) };
-            // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would fail.
+            // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would
+            // fail.
             let fails_calls =
                 matches!(problem.cause, Some(ProblemCause::MissingProvider | ProblemCause::PlaintextEntry));
             let severity = if fails_calls { ProblemSeverity::Error } else { problem.severity };

@@ -356,8 +356,8 @@ impl KubeWatcher {
         }
     }
 
-    /// Returns when the API server answers, after [`QUIET_MAX`] at the earliest. A watch whose request gets no answer is
-    /// quiet too.
+    /// Returns when the API server answers, after [`QUIET_MAX`] at the earliest. A watch whose request gets no answer
+    /// is quiet too.
     async fn answers_again(&self) {
         loop {
             sleep(QUIET_MAX).await;

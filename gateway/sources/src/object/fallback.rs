@@ -1,5 +1,5 @@
-//! The stand-ins for objects that restrict access and cannot be read. Each closes what its object selects, as far as the
-//! manifest shows that, until the object is valid for the first time.
+//! The stand-ins for objects that restrict access and cannot be read. Each closes what its object selects, as far as
+//! the manifest shows that, until the object is valid for the first time.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

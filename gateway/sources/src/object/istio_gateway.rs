@@ -127,7 +127,8 @@ pub(crate) fn convert(
 }
 
 impl TlsSpec {
-    /// Returns the protocol of a server that names `protocol`, and the clients that it admits if it asks for certificates.
+    /// Returns the protocol of a server that names `protocol`, and the clients that it admits if it asks for
+    /// certificates.
     fn served(&self, protocol: &str) -> Result<(ListenerProtocol, Option<ClientMode>), String> {
         let terminated = match protocol.to_ascii_uppercase().as_str() {
             "HTTP" | "HTTP2" | "GRPC" | "GRPC-WEB" => return Ok((ListenerProtocol::Http, None)),

@@ -16,8 +16,8 @@ use crate::kube::IngressSharing;
 /// The settings that decide how objects are read, and which ones are rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// Whether endpoints may be on loopback addresses, as in a cluster on one machine. In other clusters, a manifest could point callers at
-    /// ports of their own machines.
+    /// Whether endpoints may be on loopback addresses, as in a cluster on one machine. In other clusters, a manifest
+    /// could point callers at ports of their own machines.
     pub allow_loopback: bool,
     /// The gateway's own addresses. Endpoints on these are rejected, because the gateway would call itself.
     pub own: OwnListeners,

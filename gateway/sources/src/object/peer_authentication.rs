@@ -75,7 +75,8 @@ impl PeerAuthenticationRecord {
         }
         let operation = AuthzOperation { ports, ..AuthzOperation::default() };
         let to = if operation == AuthzOperation::default() { Vec::new() } else { vec![operation] };
-        // Plaintext callers belong to no cluster. `principals` would also match requests that gateways forward over mutual TLS.
+        // Plaintext callers belong to no cluster. `principals` would also match requests that gateways forward over
+        // mutual TLS.
         let anonymous = AuthzSource { clusters: ValueMatch::none_of([Pattern::Any]), ..AuthzSource::default() };
         Some(AccessRules {
             action: AuthzAction::Deny,

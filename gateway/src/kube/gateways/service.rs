@@ -1,5 +1,5 @@
-//! The Services through which clients reach Gateways. All lie in the gateways' namespace and select the gateways' pods, so
-//! that a Gateway costs no pod, and the addresses of clients are kept.
+//! The Services through which clients reach Gateways. All lie in the gateways' namespace and select the gateways' pods,
+//! so that a Gateway costs no pod, and the addresses of clients are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -70,9 +70,9 @@ fn service_name(gateway: Option<&NamespacedName>) -> String {
 struct TargetPorts(BTreeMap<Option<NamespacedName>, BTreeMap<u16, u16>>);
 
 impl TargetPorts {
-    /// Gives each of a Service's ports a target. A new one begins at a place of its own in the range, so that a target that
-    /// was just freed seldom leads the last clients of one Gateway to another. The targets of `existing`
-    /// Services are not free either: the change that gives one up may have failed.
+    /// Gives each of a Service's ports a target. A new one begins at a place of its own in the range, so that a target
+    /// that was just freed seldom leads the last clients of one Gateway to another. The targets of `existing` Services
+    /// are not free either: the change that gives one up may have failed.
     fn assign(
         &mut self,
         gateway: Option<&NamespacedName>,

@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout_at};
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a certificate is missing: it may be about to be issued.
 const MISSING_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a problem is still reported after it was last seen. Only the leader writes the status, and by then the other
-/// gateways have looked again too.
+/// How long a problem is still reported after it was last seen. Only the leader writes the status, and by then the
+/// other gateways have looked again too.
 const REPORTED_FOR: Duration = Duration::from_secs(2 * MISSING_INTERVAL.as_secs() + 1);
 const OBJECTS: SharedLimit = SharedLimit { limit: PublicCertificates::MAX, unit: "certificates" };
 /// The entries of an object: the name in Kubernetes, and that in Istio's generic Secrets.
@@ -69,7 +69,8 @@ type TlsChains = BTreeMap<ChainName, Arc<ChainTls>>;
 pub(super) struct IngressCertificates {
     client: Client,
     objects: BTreeMap<CaBundleRef, ObjectData>,
-    /// The TLS of each chain, with the settings and a digest of the certificates that it was made from. It keeps its clients' sessions.
+    /// The TLS of each chain, with the settings and a digest of the certificates that it was made from. It keeps its
+    /// clients' sessions.
     made: BTreeMap<ChainName, (Arc<ChainTls>, Digest, IngressTls)>,
     /// The last usable certificate and key of each Secret.
     usable: BTreeMap<NamespacedName, [Vec<u8>; 2]>,
@@ -192,8 +193,8 @@ impl IngressCertificates {
         entry.map(Vec::as_slice).ok_or_else(|| format!("{} has no entry {}", object.name(), names[0]))
     }
 
-    /// Notes the usable certificates, and returns the problems. A Secret that is spoiled keeps its last certificate, but one
-    /// that is gone does not.
+    /// Notes the usable certificates, and returns the problems. A Secret that is spoiled keeps its last certificate,
+    /// but one that is gone does not.
     fn validate_secrets(&mut self, wanted: &TlsChains) -> UnusableSecrets {
         let (mut unusable, mut usable) = (UnusableSecrets::default(), BTreeMap::new());
         for name in wanted.values().flat_map(|tls| &tls.secrets).collect::<BTreeSet<_>>() {

@@ -8,8 +8,8 @@
 //! | EndpointSlices `isthmus-…` | the service's | announce its endpoints, one slice for each exporting cluster |
 //! | EndpointSlice `i-…` | the service's | adds the gateways to a Service that fails over, for pods without a sidecar |
 //!
-//! A headless service has no address, and its slices have the addresses of its instances. An alias has only the first two
-//! objects; those of another cluster's instance are named `i-pod-…`.
+//! A headless service has no address, and its slices have the addresses of its instances. An alias has only the first
+//! two objects; those of another cluster's instance are named `i-pod-…`.
 //!
 //! A ClusterIP in the gateways' own namespace needs no permissions in other namespaces, and adds no environment
 //! variables to the pods there. The gateways write the slice themselves, because the cluster's endpoint controller

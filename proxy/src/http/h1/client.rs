@@ -115,8 +115,8 @@ impl Http1ClientConnection {
             send_on(Unsent { sending, channel: self.channel.clone(), is_awaited: true })
         });
         let (mut parts, ()) = response.into_parts();
-        // A proxy's consent has no framing (RFC 9110 §9.3.6). A response with one is from a server that answers anything,
-        // and would read the tunnel's bytes as requests that nobody has checked.
+        // A proxy's consent has no framing (RFC 9110 §9.3.6). A response with one is from a server that answers
+        // anything, and would read the tunnel's bytes as requests that nobody has checked.
         if method == Method::CONNECT && parts.status.is_success() && framing == Framing::UntilClose {
             (parts.status, framing) = (StatusCode::SWITCHING_PROTOCOLS, Framing::NONE);
         }

@@ -1,5 +1,5 @@
-//! Removes the scheme from an `:authority` such as `http://db:2379`, which old gRPC clients send: etcdctl 3.4 is one. Their
-//! servers ignore the field, but `h2` refuses the request.
+//! Removes the scheme from an `:authority` such as `http://db:2379`, which old gRPC clients send: etcdctl 3.4 is one.
+//! Their servers ignore the field, but `h2` refuses the request.
 //!
 //! The shorter value takes less room in HPACK's table, so the table keeps every entry that the client may refer to.
 

@@ -48,8 +48,8 @@ impl Http2RequestError {
     }
 
     fn new(error: h2::Error, was_sent: bool) -> Self {
-        // RFC 9113 §8.7: a refused stream, and every stream above the last one of a GOAWAY, was not processed. A GOAWAY that reports an error
-        // takes processed streams down with it.
+        // RFC 9113 §8.7: a refused stream, and every stream above the last one of a GOAWAY, was not processed. A GOAWAY
+        // that reports an error takes processed streams down with it.
         let was_refused = error.reason() == Some(Reason::REFUSED_STREAM);
         let was_late = error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
         if was_sent && !was_refused && !was_late { Self::Broken(error) } else { Self::NotSent(error) }

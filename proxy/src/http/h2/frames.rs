@@ -37,7 +37,8 @@ impl Frame {
 
 /// Rewrites a connection's incoming frames, and inserts outgoing frames.
 pub(super) trait FrameFilter: Send + Unpin {
-    /// Whether a frame of this type and payload length is buffered and passed to [`rewrite_frame`](Self::rewrite_frame).
+    /// Whether a frame of this type and payload length is buffered and passed to
+    /// [`rewrite_frame`](Self::rewrite_frame).
     fn intercepts(&self, kind: u8, len: usize) -> bool;
 
     /// Returns the frame that `h2` reads instead.

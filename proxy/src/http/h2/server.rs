@@ -100,7 +100,8 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
     builder
 }
 
-/// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests are answered.
+/// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests
+/// are answered.
 pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
     let flow = (carries == PeerKind::OtherCluster).then(Arc::default);
     let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), flow });

@@ -1,8 +1,8 @@
 //! One direction of a copy.
 //!
-//! Reads until the source would block or the buffer is full, then writes all at once: a write costs a system call, a TLS
-//! record or a frame, and reads from a session come frame by frame. The buffer adapts to the traffic, so that an idle
-//! connection keeps little.
+//! Reads until the source would block or the buffer is full, then writes all at once: a write costs a system call, a
+//! TLS record or a frame, and reads from a session come frame by frame. The buffer adapts to the traffic, so that an
+//! idle connection keeps little.
 
 use std::io;
 use std::pin::Pin;

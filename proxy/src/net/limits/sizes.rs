@@ -5,8 +5,8 @@ use isthmus_settings::limits::{ClientLimits, PUBLIC_CONNECTIONS_MAX};
 
 use crate::metrics::Direction;
 
-/// The limit on one Gateway's connections, and separately on its requests. The gap between `per_user_max` and `total_max` is reserved
-/// for other Gateways during a flood.
+/// The limit on one Gateway's connections, and separately on its requests. The gap between `per_user_max` and
+/// `total_max` is reserved for other Gateways during a flood.
 pub(super) const GATEWAY_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 16_384, total_max: 20_480 };
 /// The limit for all Gateways of a namespace, so that a namespace cannot use up the reserve by creating many Gateways.
 pub(super) const NAMESPACE_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 18_432, ..GATEWAY_LIMIT };

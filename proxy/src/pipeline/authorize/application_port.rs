@@ -25,7 +25,8 @@ impl ApplicationPort {
         connection: &Connection,
         exchange: Option<&Exchange>,
     ) -> Result<LocalEndpoints, Error> {
-        // A CONNECT that names a host is the application's (`absolute_form`). Any other would open a tunnel past the policies.
+        // A CONNECT that names a host is the application's (`absolute_form`). Any other would open a tunnel past the
+        // policies.
         if exchange.is_some_and(|exchange| exchange.is_connect) {
             return Err(BadRequest::NoPort.into());
         }

@@ -1,7 +1,7 @@
 //! Decides which calls reach a sidecar of Istio with this data plane's certificate from istiod.
 //!
-//! That sidecar sees all calls of a gateway under one account, so a policy that names the ingress would not apply there.
-//! The gateway therefore applies the workload's policies first, as our own sidecar would.
+//! That sidecar sees all calls of a gateway under one account, so a policy that names the ingress would not apply
+//! there. The gateway therefore applies the workload's policies first, as our own sidecar would.
 
 use std::net::IpAddr;
 

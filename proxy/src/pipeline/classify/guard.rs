@@ -29,7 +29,8 @@ const SCHEME: &[u8] = b"://";
 /// Bytes that are kept of each word: the longest of [`METHODS`], or `https://`.
 const KEPT_LEN: usize = 8;
 
-/// The client's first line, as the most lenient server would read it. It takes constant memory, however long the line is.
+/// The client's first line, as the most lenient server would read it. It takes constant memory, however long the line
+/// is.
 #[derive(Debug, Default)]
 struct LenientLine {
     /// The number of complete words.
@@ -81,8 +82,8 @@ struct GuardedStream {
 enum GuardState {
     /// The first line is a request only if rules or plug-ins apply to the requests of this connection for this port.
     FirstLine(LenientLine, Arc<Connection>, u16),
-    /// A lenient server finds a request behind anything. All bytes are searched for [`VERSION`] after a blank, until the
-    /// server answers with TLS. `matched` counts the bytes found of these.
+    /// A lenient server finds a request behind anything. All bytes are searched for [`VERSION`] after a blank, until
+    /// the server answers with TLS. `matched` counts the bytes found of these.
     Handshake { matched: usize, is_answered: bool },
     /// No byte may pass to this port.
     Closed(u16),

@@ -80,9 +80,9 @@ impl ClientSources {
     }
 }
 
-/// Whether `peer` has an address of this machine. To reach an address of its own, the kernel chooses that address as the
-/// source; connecting a UDP socket asks for the choice and sends nothing. Trying to bind the address would not do: with
-/// `net.ipv4.ip_nonlocal_bind`, every address can be bound.
+/// Whether `peer` has an address of this machine. To reach an address of its own, the kernel chooses that address as
+/// the source; connecting a UDP socket asks for the choice and sends nothing. Trying to bind the address would not do:
+/// with `net.ipv4.ip_nonlocal_bind`, every address can be bound.
 fn is_own(peer: SocketAddr) -> bool {
     let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let chosen = UdpSocket::bind((any, 0)).and_then(|socket| {

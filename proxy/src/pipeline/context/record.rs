@@ -39,7 +39,8 @@ pub(crate) struct RequestRecord {
     pub(crate) port: u16,
     /// The upstream of an outbound request, or the caller of an inbound request.
     pub(crate) other: RequestPeer,
-    /// The response flag for a response that did not come from an [`Error`](super::Error), such as an authorizer's denial.
+    /// The response flag for a response that did not come from an [`Error`](super::Error), such as an authorizer's
+    /// denial.
     pub(crate) flag: &'static str,
     /// Whether the response accepts a protocol upgrade.
     pub(crate) is_upgraded: bool,

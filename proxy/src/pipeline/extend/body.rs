@@ -116,7 +116,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
                 break changes;
             }
         };
-        // The headers wait for the first bytes that the plug-in lets pass, which show whether their `Content-Length` still holds.
+        // The headers wait for the first bytes that the plug-in lets pass, which show whether their `Content-Length`
+        // still holds.
         while has_length && self.ready.is_empty() && !self.is_over && !self.is_resized {
             self.advance().await?;
         }

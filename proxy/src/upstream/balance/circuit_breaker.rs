@@ -62,7 +62,8 @@ impl fmt::Display for ResourceKind {
     }
 }
 
-/// Concurrent traffic of one service. The limits are passed with each call, as they may change; existing traffic counts.
+/// Concurrent traffic of one service. The limits are passed with each call, as they may change; existing traffic
+/// counts.
 #[derive(Debug)]
 pub struct Permits {
     requests: Arc<AtomicUsize>,

@@ -61,8 +61,8 @@ impl Latency {
         self.at_micros.store(micros(now.saturating_duration_since(self.since)), Ordering::Relaxed);
     }
 
-    /// The expected latency in microseconds. A peak decays with time, or an upstream that was slow once would never be tried
-    /// again. `None` if unknown.
+    /// The expected latency in microseconds. A peak decays with time, or an upstream that was slow once would never be
+    /// tried again. `None` if unknown.
     pub(super) fn expected_latency(&self, now: Instant) -> Option<u64> {
         let average = self.average_micros.load(Ordering::Relaxed);
         let is_known = average > 0 && self.age_micros(now) < micros(MEMORY);

@@ -58,7 +58,8 @@ pub(crate) async fn connections(peer: &Peer, config: &Arc<ClientConfig>, duratio
                 let mut stream = open(at, &config).await?;
                 took.push(sent.elapsed());
                 stream.shutdown().await?;
-                // The backend's end, so that no connection is reset. nginx closes those that asked for nothing without a word.
+                // The backend's end, so that no connection is reset. nginx closes those that asked for nothing without
+                // a word.
                 let (mut stream, _) = stream.into_inner();
                 while stream.read(&mut [0; 64]).await? > 0 {}
             }

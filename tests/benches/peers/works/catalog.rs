@@ -45,7 +45,8 @@ pub(super) fn names(services: usize) -> Vec<String> {
     (1..services).map(|number| format!("other-{number}")).chain([SERVICE.to_owned()]).collect()
 }
 
-/// Manifests of so many services, with further objects about each, all with the same instance: it is probed once, and not ten thousand times a second.
+/// Manifests of so many services, with further objects about each, all with the same instance: it is probed once, and
+/// not ten thousand times a second.
 pub(super) fn catalog(stage: &Stage, services: usize, rules: impl Fn(&str) -> String) -> Vec<(String, String)> {
     let names = names(services);
     let manifest = |name: &String| {

@@ -39,8 +39,8 @@ pub fn deciding_rule(service: &Service, port: u16, local_cluster: &ClusterName) 
     std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the clusters that get calls for `port` from the cluster `local_cluster`, with their shares in per mille. Ejections are
-/// ignored.
+/// Returns the clusters that get calls for `port` from the cluster `local_cluster`, with their shares in per mille.
+/// Ejections are ignored.
 #[must_use]
 pub fn cluster_shares(service: &Service, port: u16, local_cluster: &ClusterName) -> BTreeMap<ClusterName, u32> {
     let mut shares = BTreeMap::new();

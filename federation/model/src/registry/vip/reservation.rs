@@ -47,7 +47,8 @@ impl VipTable {
         self.get(&reservation_name(number)) == Some(number)
     }
 
-    /// Whether `number` is already assigned to `service` or blocked, so that [`adopt_assignment`](Self::adopt_assignment) would do nothing.
+    /// Whether `number` is already assigned to `service` or blocked, so that
+    /// [`adopt_assignment`](Self::adopt_assignment) would do nothing.
     pub(crate) fn has_adopted(&self, service: &ServiceName, number: VipNumber) -> bool {
         self.get(service) == Some(number) || self.get(&conflict_name(number)).is_some()
     }

@@ -26,7 +26,8 @@ pub struct ExternalHost {
     pub endpoints: Vec<ExternalEndpoint>,
     /// The addresses by which clients call the hosts, beside their names.
     pub virtual_addresses: Vec<IpNet>,
-    /// Whether a redirected connection goes to the address that the client chose, if it may call any (`resolution: NONE`).
+    /// Whether a redirected connection goes to the address that the client chose, if it may call any (`resolution:
+    /// NONE`).
     pub keeps_address: bool,
     /// Whether the hosts may be on loopback addresses, as in a federation on one machine.
     pub allow_loopback: bool,

@@ -51,7 +51,8 @@ impl HttpRoute {
         has_caller_match(&self.rules) || self.connections.iter().any(|one| has_caller_match(&one.rules))
     }
 
-    /// Looks up the addresses of the workloads that its matches select by labels. `None` if there is nothing to look up.
+    /// Looks up the addresses of the workloads that its matches select by labels. `None` if there is nothing to look
+    /// up.
     #[must_use]
     pub fn with_callers(&self, look_up: impl Fn(&CallerSelector) -> BTreeSet<IpAddr>) -> Option<Self> {
         if !self.selects_callers() {

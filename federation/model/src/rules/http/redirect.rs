@@ -37,7 +37,8 @@ pub enum RedirectPort {
 }
 
 impl Redirect {
-    /// Returns the port of the location; `None` for the default of its scheme. `written` is the port in the request's host.
+    /// Returns the port of the location; `None` for the default of its scheme. `written` is the port in the request's
+    /// host.
     #[must_use]
     pub fn port_for(&self, called: Scheme, listener: u16, written: Option<u16>) -> Option<u16> {
         let derived = match self.derived_port {

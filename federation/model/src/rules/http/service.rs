@@ -56,7 +56,8 @@ pub struct ServiceRoute {
     pub ports: Arc<[u16]>,
     /// The rules.
     pub rules: Arc<[RouteRule]>,
-    /// `None` for routes of requests. For routes of connections (TLSRoute, TCPRoute), the TLS server names; empty means any.
+    /// `None` for routes of requests. For routes of connections (TLSRoute, TCPRoute), the TLS server names; empty means
+    /// any.
     pub server_names: Option<Arc<[HostPattern]>>,
     /// As in [`HttpRoute`].
     pub in_order: bool,
@@ -211,7 +212,8 @@ impl ServiceRoutes {
         Some(names.any(|has_names| has_names))
     }
 
-    /// The rule for a connection with this TLS server name. The most specific name has precedence, then the first route.
+    /// The rule for a connection with this TLS server name. The most specific name has precedence, then the first
+    /// route.
     #[must_use]
     pub fn find_connection_rule(&self, port: u16, server_name: Option<&str>) -> Option<&RouteRule> {
         let taking =
@@ -371,9 +373,9 @@ impl ByService {
         }
     }
 
-    /// Returns the routes that the clients in a namespace follow, or for `None` those in namespaces that no route names.
-    /// `ports` are the service's ports: at each, the routes of the first namespace that has some apply. If they exceed
-    /// the size limits, the oldest are kept.
+    /// Returns the routes that the clients in a namespace follow, or for `None` those in namespaces that no route
+    /// names. `ports` are the service's ports: at each, the routes of the first namespace that has some apply. If they
+    /// exceed the size limits, the oldest are kept.
     #[must_use]
     pub fn routes_for(&self, service: &ServiceName, ports: &[ServicePort], client: Option<&Label>) -> ServiceRoutes {
         let (mut size, mut routes) = (Size::default(), Vec::<ServiceRoute>::new());

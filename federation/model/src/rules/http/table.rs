@@ -223,7 +223,8 @@ impl RouteTable {
         }
         for of_host in hosts.exact.values_mut().chain(hosts.below.values_mut()).chain([&mut hosts.any]) {
             sort_by_precedence(of_host);
-            // Of the VirtualServices for one host, the catch-alls go last (Istio's `core/gateway.go`, `SortVHostRoutes`).
+            // Of the VirtualServices for one host, the catch-alls go last (Istio's `core/gateway.go`,
+            // `SortVHostRoutes`).
             of_host.sort_by_key(|entry| entry.in_order && entry.condition().is_catch_all() && entry.is_last());
         }
         Self(Arc::new(hosts))
@@ -297,7 +298,8 @@ impl RouteTable {
         self.entries_for_host(scheme, host).map_or(&self.0.any, |(_, entries)| entries)
     }
 
-    /// Returns the rank ([`HostPattern::specificity`]) and the entries of the most specific host name that matches `host`.
+    /// Returns the rank ([`HostPattern::specificity`]) and the entries of the most specific host name that matches
+    /// `host`.
     fn entries_for_host(&self, scheme: Scheme, host: &str) -> Option<((bool, usize), &[Sectioned])> {
         let are_served = |entries: &&Vec<Sectioned>| has_part(entries, |section| section.schemes.contains(&scheme));
         if let Some(exact) = self.0.exact.get(host).filter(are_served) {

@@ -21,8 +21,8 @@ const PORT_RANGES_SINCE: u32 = 17;
 const AGENT_DAEMON_SET: &str = "cilium";
 const GKE_AGENT_DAEMON_SET: &str = "anetd";
 
-/// Returns a finding for each missing setting that a cluster with Cilium needs. `install_command` is the command that applies
-/// the chart.
+/// Returns a finding for each missing setting that a cluster with Cilium needs. `install_command` is the command that
+/// applies the chart.
 pub(super) async fn check(client: &Client, install_command: &str) -> Vec<CheckFinding> {
     let mut findings = Vec::from_iter(check_socket_lb(client).await);
     let Some(version) = agent_minor_version(client).await else { return findings };

@@ -10,7 +10,8 @@ use super::{CheckFinding, error_finding};
 use crate::CliError;
 use crate::kube::failed;
 
-/// The projects whose kinds are read: the end of their API groups, the name, and the file that has only the definitions.
+/// The projects whose kinds are read: the end of their API groups, the name, and the file that has only the
+/// definitions.
 const PROJECTS: [(&str, &str, &str); 3] = [
     (
         "gateway.networking.k8s.io",

@@ -112,7 +112,8 @@ impl<'a> ExternalRules<'a> {
         record.entry.hosts.iter().flat_map(|host| self.covering_summaries(host).chain(self.below_wildcard.get(host)))
     }
 
-    /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `entry_namespace`.
+    /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace
+    /// `entry_namespace`.
     pub(super) fn consumer_namespaces(&self, entry_namespace: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
         let mut named = BTreeSet::new();
         for (namespace, summary) in self.summaries_for_entry(record).flat_map(BTreeMap::values) {
@@ -156,8 +157,8 @@ impl<'a> ExternalRules<'a> {
         record.entry.hosts.iter().filter(move |host| self.covering_summaries(host).any(has_rules))
     }
 
-    /// Returns an upper bound on the entries that [`expand_entry`](Self::expand_entry) builds. An entry with many ports or
-    /// endpoints is charged as several.
+    /// Returns an upper bound on the entries that [`expand_entry`](Self::expand_entry) builds. An entry with many ports
+    /// or endpoints is charged as several.
     pub(super) fn expansion_cost(
         &self,
         entry_namespace: &Label,
@@ -215,8 +216,8 @@ impl<'a> ExternalRules<'a> {
         entries
     }
 
-    /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace `entry_namespace`, and
-    /// returns the result.
+    /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace
+    /// `entry_namespace`, and returns the result.
     fn apply_rules(
         &self,
         entry_namespace: &Label,

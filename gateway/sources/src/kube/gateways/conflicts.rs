@@ -48,8 +48,8 @@ pub(super) fn within(gateway: &mut IngressGateway) {
     }
 }
 
-/// The [claims](IngressListener::claim_key) of served listeners, by the Gateway that owns the address. The key `None` is
-/// the shared address.
+/// The [claims](IngressListener::claim_key) of served listeners, by the Gateway that owns the address. The key `None`
+/// is the shared address.
 pub(super) type ListenerClaims = BTreeMap<Option<NamespacedName>, BTreeSet<String>>;
 
 /// Returns the claims of the listeners that are served.

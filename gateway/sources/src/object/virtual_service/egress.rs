@@ -1,7 +1,7 @@
 //! VirtualServices that lead calls to external hosts through an egress gateway.
 //!
-//! Such an object has rules for the sidecars, which forward to the gateway's Service, and rules for the gateway. There is
-//! no egress gateway here, so sidecars follow both: each rule that leads to it is merged with the gateway's.
+//! Such an object has rules for the sidecars, which forward to the gateway's Service, and rules for the gateway. There
+//! is no egress gateway here, so sidecars follow both: each rule that leads to it is merged with the gateway's.
 
 use std::sync::Arc;
 

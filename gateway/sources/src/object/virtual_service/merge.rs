@@ -4,8 +4,8 @@ use isthmus_model::rules::http::{
     CONDITIONS_MAX, HeaderChange, MATCHES_MAX, Match, NameValueMatch, PathMatch, RouteRule,
 };
 
-/// Returns the rule for the requests that match both. `inner` has precedence in each setting. `None` if one of its matches
-/// conflicts with all of `outer`.
+/// Returns the rule for the requests that match both. `inner` has precedence in each setting. `None` if one of its
+/// matches conflicts with all of `outer`.
 pub(crate) fn merge_rules(outer: &RouteRule, inner: &RouteRule) -> Option<RouteRule> {
     let mut matches = Vec::new();
     for one in &inner.matches {
