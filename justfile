@@ -36,6 +36,7 @@ fix:
     cargo fmt --all
     cargo clippy --fix --allow-dirty --allow-staged --workspace --all-targets
     cargo fmt --all
+    .ci/lint-scripts --wrap
 
 # Three clusters on this machine; `just demo --check` is a smoke test
 demo *ARGS:
