@@ -85,6 +85,10 @@ pub(crate) async fn naming_gateway(workloads: Vec<SocketAddr>) -> SocketAddr {
                 };
                 let workload = workloads.iter().find(is_meant).unwrap_or(&workloads[0]);
                 let Ok(upstream) = TcpStream::connect(workload).await else { return };
+                // As in a real gateway. Delayed ACKs would add latencies that depend on the machine's load.
+                for stream in [&client, &upstream] {
+                    stream.set_nodelay(true).expect("set");
+                }
                 let _ = relay(client.into(), hello.bytes, upstream.into(), &metrics()).await;
             });
         }
