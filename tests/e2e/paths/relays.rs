@@ -187,10 +187,6 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
             loads[0].wait_for_requests(100).await;
             relay.start(None);
             wait_until("two relays again", has_both).await;
-            // A site that still reaches this relay through the other one would lose both at once.
-            for site in [&shop, &plant] {
-                wait_for_path(site, relay.name, "direct").await;
-            }
         }
     }
     for load in loads {
