@@ -80,7 +80,7 @@ struct PathChannels {
     wake_finder: Arc<Notify>,
 }
 
-/// Where another gateway's health comes from: a direct stream, a hub's summary, or nowhere.
+/// The source of another gateway's health: a direct stream, a hub's summary, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HealthSource {
     Stream(WatchTerms),

@@ -69,8 +69,8 @@ pub const SHARED_RECORDS_MAX: usize = SHARED_FRAME_MAX as usize + 1024;
 pub(super) const FRAME_MAX: u32 = 16 * 1024;
 /// Bytes buffered per stream between data planes when the peer does not read.
 pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
-/// The same for a client: 16 MiB if it reads none of its streams, and there may be thousands of clients. Streams are no
-/// slower for it, because it holds only bytes that wait for the socket, not those in flight.
+/// Bytes buffered per stream of a client: 16 MiB over all its streams, and there may be thousands of clients. The small
+/// buffer costs no throughput, because it holds only bytes that wait for the socket, not those in flight.
 pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);

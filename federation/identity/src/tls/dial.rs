@@ -308,7 +308,7 @@ fn best_error<A, C, H>(mut attempts: Vec<DialAttempt<A, C, H>>) -> DialFailure {
 /// Like [`dial`], but only opens the TCP connection, without a handshake.
 ///
 /// # Errors
-/// The same as for [`dial`].
+/// The errors of [`dial`].
 pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::Result<S>>>(
     candidates: Vec<DialCandidate<A>>,
     connect: impl Fn(A) -> C,
