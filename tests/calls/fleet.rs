@@ -33,7 +33,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::federation::{EAST_WEST, fixed, health_routes};
-use super::network::Network;
+use super::network::{Network, Pid};
+use super::seeds;
 use crate::east_west::{EastWestListener, EastWestTargets};
 use crate::paths::{
     Attacher, FinderInputs, GatewayConnector, PathFinder, PathSettings, PathTable, Relay, RelayService,
@@ -166,18 +167,22 @@ async fn gateway(
     tokio::join!(watcher.run(paths.sources()), finder.run(), listener.serve(plane, targets, dialed, shutdown));
 }
 
+/// Returns a function that starts one of `size` gateways, and returns its process and its table of peers.
+fn launcher(network: &Network, size: usize) -> impl Fn(NodeId) -> (Pid, watch::Receiver<Arc<PeerTable>>) {
+    let (registry, identities) = found(size);
+    let clusters = clusters_of(&registry);
+    move |node| {
+        let ((table, peers), identity) = (watch::channel(Arc::default()), identities[node as usize - 1].clone());
+        let run = |killed| gateway(node, registry.clone(), clusters.clone(), identity, table, killed);
+        (network.start(address(node).ip(), run), peers)
+    }
+}
+
 /// Simulates `size` gateways. Returns the mean messages per guest and minute, and the highest connection count of any
 /// guest.
 fn guest_cost(size: usize) -> (f64, usize) {
     Network::run(1, async |network| {
-        let (registry, identities) = found(size);
-        let clusters = clusters_of(&registry);
-        let start = |(node, identity)| {
-            let (table, peers) = watch::channel(Arc::default());
-            let run = |killed| gateway(node, registry.clone(), clusters.clone(), identity, table, killed);
-            (network.start(address(node).ip(), run), peers)
-        };
-        let gateways: Vec<_> = (1..).zip(identities).map(start).collect();
+        let gateways: Vec<_> = (1..=size as NodeId).map(launcher(&network, size)).collect();
         let traffic =
             || -> (Vec<usize>, Vec<usize>) { gateways.iter().map(|(pid, _)| network.traffic_of(*pid)).unzip() };
         sleep(SETTLE_TIME).await;
@@ -213,4 +218,27 @@ fn a_guest_costs_the_same_among_twenty_gateways() {
 #[ignore = "needs an optimized build: `just sim-fleet` runs it"]
 fn a_guest_costs_the_same_among_the_most_gateways() {
     assert_guest_cost_is_flat(std::env::var("SIM_GATEWAYS").map_or(NODES_MAX, |size| size.parse().expect("a number")));
+}
+
+/// A guest may first find the restarted hub through the other hub. Until it dials the hub again, it has only one relay.
+#[test]
+fn a_restarted_hub_relays_to_all_guests_within_three_seconds() {
+    const GUESTS: [NodeId; 2] = [HUBS + 1, HUBS + 2];
+    for seed in seeds(4) {
+        Network::run(seed, async |network| {
+            let launch = launcher(&network, HUBS as usize + GUESTS.len());
+            let [(mut hub, _), _, (_, peers), _] = [1, 2, GUESTS[0], GUESTS[1]].map(&launch);
+            for outage in [500, 2_300, 30_000].map(Duration::from_millis) {
+                sleep(SETTLE_TIME).await;
+                network.kill(hub);
+                sleep(outage).await;
+                (hub, _) = launch(1);
+                sleep(Duration::from_secs(3)).await;
+                let health = peers.borrow()[&1].clone();
+                let report = health.links.as_ref().filter(|_| health.has_health_stream());
+                let relayed = GUESTS.map(|guest| report.and_then(|report| report.relay_round_trip(guest)).is_some());
+                assert_eq!(relayed, [true; 2], "seed {seed}, after an outage of {outage:?}");
+            }
+        });
+    }
 }

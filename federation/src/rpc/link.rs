@@ -238,14 +238,28 @@ impl LinkBackoff {
 
     /// Records a failure, and waits for the next attempt.
     pub async fn wait_after_failure(&mut self) {
+        self.wait_after_failure_at_least(async {}).await;
+    }
+
+    /// Records a failure, and waits for both the backoff and the caller's `interval`. Waking the link ends both.
+    pub async fn wait_after_failure_at_least(&mut self, interval: impl Future<Output = ()>) {
         let pause = self.next_retry_delay();
-        self.sleep_unless_woken(pause).await;
+        self.wait_unless_woken(pause, interval).await;
     }
 
     /// Waits for `delay`, or until the link is woken.
     pub async fn sleep_unless_woken(&mut self, delay: Duration) {
-        let (_, woken) = tokio::join!(sleep(delay.min(RETRY_DELAY_MIN)), timeout(delay, self.wakes.changed()));
-        self.failing_since.take_if(|_| woken.is_ok());
+        self.wait_unless_woken(delay, async {}).await;
+    }
+
+    async fn wait_unless_woken(&mut self, delay: Duration, interval: impl Future<Output = ()>) {
+        let earliest = sleep(delay.min(RETRY_DELAY_MIN));
+        tokio::select! {
+            biased;
+            _ = self.wakes.changed() => self.failing_since = None,
+            _ = async { tokio::join!(sleep(delay), interval) } => {}
+        }
+        earliest.await;
     }
 }
 

@@ -50,7 +50,9 @@ pub(super) async fn run(probed: PeerLink, main: PeerLink, mut has_failed: bool, 
             (false, Err(status)) => {
                 has_failed = true;
                 verdict.report(ProbeStatus::Failed(root_cause(&status)));
-                tokio::join!(verdict.wait_interval(), backoff.wait_after_failure());
+                // A sign of life ends the wait. Otherwise, a restarted relay that is first found through another relay
+                // would depend on that one for the whole interval.
+                backoff.wait_after_failure_at_least(verdict.wait_interval()).await;
             }
         }
     }
