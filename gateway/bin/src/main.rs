@@ -4,10 +4,10 @@
 mod linux;
 
 #[cfg(not(target_os = "linux"))]
-use isthmus_cli::NoExtension as Commands;
+use isthmus_cli::NoExtension as PlatformCommands;
 #[cfg(target_os = "linux")]
-use linux::LinuxCommands;
+use linux::LinuxCommands as PlatformCommands;
 
 fn main() -> std::process::ExitCode {
-    isthmus_cli::main::<LinuxCommands>()
+    isthmus_cli::main::<PlatformCommands>()
 }
