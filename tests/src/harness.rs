@@ -26,7 +26,7 @@ pub use loopback::Loopback;
 pub use memory::{anonymous, peak, resident};
 pub use netns::Netns;
 pub use process::{Process, Spawn, direct_command, isthmus};
-pub use wait::{HANG_GUARD, pace_clock, wait_and_confirm, wait_for, wait_until};
+pub use wait::{HANG_GUARD, pace_clock, wait_and_confirm, wait_for, wait_for_ok, wait_until};
 
 #[cfg(test)]
 mod tests;

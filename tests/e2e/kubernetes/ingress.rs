@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::Stdio;
 
-use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::harness::{http, wait_for, wait_until};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{Clusters, Scope};
@@ -59,12 +59,14 @@ async fn gateway_resource_gets_an_address_and_serves_ingress_requests() {
     let secret = ["-n", "books", "create", "secret", "tls", "wildcard", "--key", &key, "--cert", &certificate];
     cluster.kubectl(secret, "").await;
     cluster.apply(INGRESS).await;
-    let address = async || cluster.get("mesh", "gateway/public", ".status.addresses[*].value").await;
-    wait_until("an address", async || !address().await.is_empty()).await;
-    let address: SocketAddr = format!("{}:80", address().await).parse().expect("an address");
-    let status = async |host| http::get_as(address, host, "/").await.map(|answer| answer.status).unwrap_or(0);
-    wait_until("an answer", async || status("www.example.com").await == 200).await;
-    assert_eq!(status("example.org").await, 404);
+    // Read the address for each attempt, because a new load balancer's first address may be replaced.
+    let address = wait_for("an answer at the Gateway's address", async || {
+        let ip = cluster.get("mesh", "gateway/public", ".status.addresses[*].value").await;
+        let address = SocketAddr::new(ip.parse().ok()?, 80);
+        (http::get_as(address, "www.example.com", "/").await.ok()?.status == 200).then_some(address)
+    })
+    .await;
+    assert_eq!(http::get_as(address, "example.org", "/").await.expect("an answer").status, 404);
     let other = http::get_as((address.ip(), 8080).into(), "example.org", "/moved").await.expect("an answer");
     assert_eq!(other.field("location"), Some("http://example.org:8080/moved"));
     let moved = http::get_as(address, "www.example.com", "/moved").await.expect("an answer");

@@ -1,7 +1,6 @@
 //! Every Gateway has its own address and ports, with listeners of every kind. With curl and openssl.
 
-use futures_util::{StreamExt, stream};
-use isthmus_tests::harness::{wait_and_confirm, wait_until};
+use isthmus_tests::harness::{wait_and_confirm, wait_for_ok, wait_until};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -30,6 +29,35 @@ const CLIENT: &str = "--cert client.crt --key client.key";
 const STRANGER: &str = "--cert stranger.crt --key stranger.key";
 const REFUSED: &[&str] = &["curl: (", "!HTTP/"];
 
+/// A load balancer that external clients call.
+#[derive(Clone, Copy, Debug)]
+enum LoadBalancer {
+    /// The load balancer of the Gateway `door` in this namespace.
+    OfGateway(&'static str),
+    /// The load balancer that Istio's Gateways share.
+    Shared,
+}
+
+impl LoadBalancer {
+    /// Returns the current address, or `None` while there is none or the Gateway is not programmed.
+    ///
+    /// The first address may be temporary: if a new Service changes while its controller assigns an address, the
+    /// controller may assign another, and give the first to a different Service.
+    async fn address(self, cluster: &Kubernetes) -> Option<String> {
+        let address = match self {
+            Self::OfGateway(namespace) => {
+                let programmed_and_address = ".status.conditions[1].status} {.status.addresses[*].value";
+                let status = cluster.get(namespace, "gateways.gateway.networking.k8s.io/door", programmed_and_address);
+                status.await.strip_prefix("True ")?.to_owned()
+            }
+            Self::Shared => {
+                cluster.get("isthmus-system", "service/isthmus-ingress", ".status.loadBalancer.ingress[0].ip").await
+            }
+        };
+        Some(address).filter(|address| !address.is_empty())
+    }
+}
+
 /// A client outside the cluster, in the directory with the certificates.
 struct Outside(TempDir);
 
@@ -45,29 +73,32 @@ impl Outside {
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Calls `address` until the response has every text of `expected`. A text after `!` must be absent.
-    async fn expect(&self, cluster: &Kubernetes, address: &str, request: &str, expected: &[&str]) {
-        let curl = format!("curl -sSi -m 5 --http1.1 --cacert root.crt --connect-to ::{address}: {request}");
+    /// Calls `balancer` until the response has every text of `expected`. A text after `!` must be absent.
+    async fn expect(&self, cluster: &Kubernetes, balancer: LoadBalancer, request: &str, expected: &[&str]) {
+        let call = async |address: &str| {
+            let curl = format!("curl -sSi -m 5 --http1.1 --cacert root.crt --connect-to ::{address}: {request}");
+            self.run(cluster, &curl).await.1
+        };
         let fits =
             |said: &str, text: &str| text.strip_prefix('!').map_or(said.contains(text), |text| !said.contains(text));
-        let call = async || self.run(cluster, &curl).await.1;
         let is_expected = |said: &String| expected.iter().all(|text| fits(said, text));
-        let what = format!("{expected:?} of {curl}");
+        let what = format!("{expected:?} of {request} at {balancer:?}");
         // Wait until both gateways have the change. A refusal cannot show that: a gateway without the listener or its
         // certificate refuses too.
-        if expected != REFUSED {
-            let calls = || stream::iter(0..CALLS_TO_REACH_BOTH_GATEWAYS);
-            wait_until(&what, async || calls().all(async |_| is_expected(&call().await)).await).await;
-        }
-        wait_and_confirm(&what, call, is_expected).await;
+        let calls = if expected == REFUSED { 0 } else { CALLS_TO_REACH_BOTH_GATEWAYS };
+        let address = wait_for_ok(&what, async || {
+            let address = balancer.address(cluster).await.ok_or("no address")?;
+            for _ in 0..calls {
+                let said = call(&address).await;
+                if !is_expected(&said) {
+                    return Err(format!("{address}: {said}"));
+                }
+            }
+            Ok(address)
+        })
+        .await;
+        wait_and_confirm(&what, async || call(&address).await, is_expected).await;
     }
-}
-
-async fn address(cluster: &Kubernetes, namespace: &str) -> String {
-    let gateway = "gateways.gateway.networking.k8s.io/door";
-    let is_programmed = async || cluster.get(namespace, gateway, ".status.conditions[1].status").await == "True";
-    wait_until("the Gateway to be programmed", is_programmed).await;
-    cluster.get(namespace, gateway, ".status.addresses[*].value").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,7 +110,7 @@ async fn gateways_of_two_namespaces_share_a_hostname_and_serve_all_listener_type
     let (is_made, said) = outside.run(east, &CERTIFICATES.replace("CONTEXT", &east.context)).await;
     assert!(is_made, "{said}");
     east.apply(OBJECTS).await;
-    let (mesh, books) = (address(east, "mesh").await, address(east, "books").await);
+    let [mesh, books] = ["mesh", "books"].map(LoadBalancer::OfGateway);
     let ok = &[" 200 "][..];
     let verified = &[
         " 200 ",
@@ -112,21 +143,21 @@ async fn gateways_of_two_namespaces_share_a_hostname_and_serve_all_listener_type
         ("https://www.example.com:6443/".to_owned(), &[" 200 ", "!orwarded"]),
         ("https://other.example.com:6443/".to_owned(), REFUSED),
     ] {
-        outside.expect(east, &mesh, &request, expected).await;
+        outside.expect(east, mesh, &request, expected).await;
     }
-    outside.expect(east, &books, "--cacert books.crt https://a.example.com/", &[" 200 ", "!/ns/mesh/"]).await;
-    outside.expect(east, &books, "http://a.example.com:81/", REFUSED).await;
+    outside.expect(east, books, "--cacert books.crt https://a.example.com/", &[" 200 ", "!/ns/mesh/"]).await;
+    outside.expect(east, books, "http://a.example.com:81/", REFUSED).await;
     let annotations = east.get("isthmus-system", "services", ".items[*].metadata.annotations").await;
     assert!(annotations.contains("example.com/owner") && annotations.contains("example.com/scheme"), "{annotations}");
 
-    let shared = east.get("isthmus-system", "service/isthmus-ingress", ".status.loadBalancer.ingress[0].ip").await;
-    outside.expect(east, &shared, "http://tcp.example.net:31400/", &[" 200 ", "!orwarded"]).await;
-    outside.expect(east, &shared, &format!("{CLIENT} https://mutual.example.net:9443/"), verified).await;
-    outside.expect(east, &shared, "https://mutual.example.net:9443/", REFUSED).await;
+    let shared = LoadBalancer::Shared;
+    outside.expect(east, shared, "http://tcp.example.net:31400/", &[" 200 ", "!orwarded"]).await;
+    outside.expect(east, shared, &format!("{CLIENT} https://mutual.example.net:9443/"), verified).await;
+    outside.expect(east, shared, "https://mutual.example.net:9443/", REFUSED).await;
     // Conditions that cannot be checked keep everybody out.
-    outside.expect(east, &shared, &format!("{CLIENT} https://named.example.net:9443/"), REFUSED).await;
-    outside.expect(east, &shared, "https://other.example.net:9443/", ok).await;
-    outside.expect(east, &shared, "https://other.example.net:9443/region-health", &[" 200 ", "!reviews"]).await;
+    outside.expect(east, shared, &format!("{CLIENT} https://named.example.net:9443/"), REFUSED).await;
+    outside.expect(east, shared, "https://other.example.net:9443/", ok).await;
+    outside.expect(east, shared, "https://other.example.net:9443/region-health", &[" 200 ", "!reviews"]).await;
     east.delete(OBJECTS).await;
     let services = async || east.kubectl(["-n", "isthmus-system", "get", "services", "-o", "name"], "").await;
     wait_until("their Services to be deleted", async || !services().await.contains("-door-")).await;

@@ -3,6 +3,7 @@
 //! A process can be observed from outside only by polling. Inside one process, wait on the watched state itself, within
 //! [`HANG_GUARD`].
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -38,24 +39,29 @@ pub async fn wait_for<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T 
     poll(look).await.unwrap_or_else(|| panic!("waited {HANG_GUARD:?} in vain for {what}"))
 }
 
+/// Polls `attempt` until it succeeds, and returns its value.
+///
+/// # Panics
+/// If no attempt succeeds within [`HANG_GUARD`]. The message includes the last error.
+#[expect(clippy::panic, reason = "a test that waits in vain has failed")]
+pub async fn wait_for_ok<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
+    let mut last = None;
+    let found = poll(async || attempt().await.map_err(|error| last = Some(error)).ok()).await;
+    found.unwrap_or_else(|| panic!("waited {HANG_GUARD:?} in vain for {what}; the last answer was {last:?}"))
+}
+
 /// Waits until the result of `ask` satisfies `is_expected`, and asserts that the next results do too. Use it for
 /// policies and routes, where an intermittent effect would satisfy [`wait_until`]. If several processes answer in turn,
 /// all must have applied the change by the first matching result.
 ///
 /// # Panics
 /// If no result matches within [`HANG_GUARD`], or a later result does not match. The message includes the last result.
-pub async fn wait_and_confirm<T: std::fmt::Debug>(
-    what: &str,
-    mut ask: impl AsyncFnMut() -> T,
-    is_expected: impl Fn(&T) -> bool,
-) {
-    let mut last = None;
-    let reached = poll(async || {
+pub async fn wait_and_confirm<T: Debug>(what: &str, mut ask: impl AsyncFnMut() -> T, is_expected: impl Fn(&T) -> bool) {
+    wait_for_ok(what, async || {
         let answer = ask().await;
-        is_expected(last.insert(answer)).then_some(())
+        is_expected(&answer).then_some(()).ok_or(answer)
     })
     .await;
-    assert!(reached.is_some(), "waited {HANG_GUARD:?} in vain for {what}; the last answer was {last:?}");
     for _ in 0..CONFIRMATIONS {
         let answer = ask().await;
         assert!(is_expected(&answer), "{what} did not last: {answer:?}");
