@@ -50,11 +50,17 @@ const KEPT_SHARE_IF_SLOW: f64 = 0.02;
 const FAILBACK_RATE_MAX: f64 = 0.1;
 const FAILBACK_RATE_SLOW: f64 = 0.02;
 const FAILBACK_RATE_NO_RESULTS: f64 = 0.001;
-const SLOW_FAILBACK_SECS: f64 = 15.0;
+/// How long failback stays slow after failed or slow calls. Pooled results lag by seconds, so callers that reach a
+/// cluster's capacity at a higher rate overshoot it together.
+const SLOW_FAILBACK_SECS: f64 = 25.0;
 /// Failback runs at full speed until the recovering cluster gets `FAST_FAILBACK_SHARE` of the traffic, or
 /// `FAST_FAILBACK_RATIO` times the share at which it last degraded.
 const FAST_FAILBACK_SHARE: f64 = 0.35;
 const FAST_FAILBACK_RATIO: f64 = 0.7;
+/// The time that a cluster gets to drain its queue after failback has overloaded it, and the highest mean cost that is
+/// attributed to that queue: that of responses which take 3.4 times the latency limit.
+const QUEUE_DRAIN_SECS: f64 = 8.0;
+const QUEUE_COST_MAX: f64 = 0.5;
 /// A cluster is considered to be queueing requests once its responses have been late for this long.
 const QUEUEING_SECS: f64 = 0.2;
 /// After an overloaded failover target's share is cut, the share's growth rate returns to normal over this period.
@@ -103,10 +109,24 @@ struct Results {
     far_latest: TallyWindow<6, 200>,
     /// The time since which the calls in `far_latest` have been late.
     late_since: Option<f64>,
-    /// The original cluster's traffic share when it last degraded. `bad_at` is the last time that its results called
-    /// for a lower share.
-    degraded_at_share: Option<f64>,
+    relapse: Option<Relapse>,
+    /// The last time that the degraded cluster's results called for a lower share.
     bad_at: f64,
+}
+
+/// The last time that a cluster degraded again during failback.
+#[derive(Clone, Copy, Debug)]
+struct Relapse {
+    at: f64,
+    /// The traffic share that the cluster can probably serve: [`FAST_FAILBACK_RATIO`] times its share at that time.
+    safe_share: f64,
+}
+
+impl Relapse {
+    /// Whether the queue that built up before the share was lowered can explain the cluster's `latest` results.
+    fn is_draining_queue(self, latest: &Tally, now: f64) -> bool {
+        now < self.at + QUEUE_DRAIN_SECS && latest.failed == 0.0 && latest.mean_cost() < QUEUE_COST_MAX
+    }
 }
 
 impl Shift {
@@ -271,7 +291,7 @@ impl Shift {
         // Slow the failback as it approaches the share that last overloaded the cluster: at full speed, all callers
         // would overshoot together.
         let kept = 1.0 - self.share;
-        let speed = if kept < results.degraded_at_share.map_or(FAST_FAILBACK_SHARE, |kept| FAST_FAILBACK_RATIO * kept) {
+        let speed = if kept < results.relapse.map_or(FAST_FAILBACK_SHARE, |relapse| relapse.safe_share) {
             FAILBACK_RATE_MAX
         } else {
             (FAILBACK_RATE_SLOW * ((now - results.bad_at) / SLOW_FAILBACK_SECS).powi(2))
@@ -287,12 +307,17 @@ impl Shift {
         let evidence =
             EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE_MAX * counted_secs) * (between - step.mean_cost());
         let is_worse = near.z_score_above(&far) >= Z_SCORE_LIKELY || step.z_score_above(&far) >= Z_SCORE_PROVEN;
-        let wanted = if is_worse { kept * evidence.exp() + FAILBACK_RATE_NO_RESULTS * elapsed } else { 1.0 };
+        let mut wanted = if is_worse { kept * evidence.exp() + FAILBACK_RATE_NO_RESULTS * elapsed } else { 1.0 };
         if wanted < kept {
             if now > results.bad_at + 3.0 && kept > 0.1 {
-                results.degraded_at_share = Some(kept);
+                results.relapse = Some(Relapse { at: now, safe_share: FAST_FAILBACK_RATIO * kept });
             }
             results.bad_at = now;
+            // Responses stay late until the queue has drained. Lowering the share for each of them would make all
+            // callers leave together. For the same reason, TCP reduces its window once per round trip.
+            if let Some(relapse) = results.relapse.filter(|relapse| relapse.is_draining_queue(&step, now)) {
+                wanted = wanted.max(relapse.safe_share.min(kept));
+            }
         }
         // Leave the degraded cluster more traffic if the failover target's results are noisy, because detecting a
         // recovery then needs more samples.

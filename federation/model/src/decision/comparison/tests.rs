@@ -63,6 +63,30 @@ fn calls_return_gradually_after_local_group_recovers() {
     assert!(!caller.comparison.should_report(caller.now));
 }
 
+/// Returns a caller whose local cluster has recovered, and gets half of the calls again.
+fn caller_in_failback() -> Caller {
+    let mut caller = Caller::new();
+    caller.run(10, [SLOW, GOOD, GOOD]);
+    assert!((0..40).any(|_| caller.run(1, [GOOD; 3])[0] >= 50));
+    caller
+}
+
+#[test]
+fn slightly_late_group_gets_time_to_drain_its_queue_during_failback() {
+    let (mut caller, queued) = (caller_in_failback(), CallOutcome::Answered(Some(0.5)));
+    let near: Vec<u32> = (0..15).map(|_| caller.run(1, [queued, GOOD, GOOD])[0]).collect();
+    assert!(near[2..7].iter().all(|percent| (30..=40).contains(percent)) && near[14] <= 10, "{near:?}");
+}
+
+#[test]
+fn calls_leave_at_once_if_group_fails_or_is_very_slow_during_failback() {
+    for outcome in [CallOutcome::Failed, SLOW] {
+        let mut caller = caller_in_failback();
+        let near: Vec<u32> = (0..2).map(|_| caller.run(1, [outcome, GOOD, GOOD])[0]).collect();
+        assert!(near[1] <= 10, "{outcome:?}: {near:?}");
+    }
+}
+
 #[test]
 fn single_burst_of_failures_starts_no_trial() {
     let mut caller = Caller::new();
