@@ -10,6 +10,7 @@
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
+//! | 7 | 0.5.0 | the specified hash for session affinity |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`])
 //! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully
@@ -36,7 +37,7 @@ use crate::rpc::peer::{RaftPeer, peer_name};
 /// The earliest protocol that this version speaks.
 pub const EARLIEST: u32 = 3;
 /// The latest protocol that this version speaks.
-pub const LATEST: u32 = 6;
+pub const LATEST: u32 = 7;
 
 /// The protocol version that added per-cluster terms (`SetTerms`), and [further commands](Command::needs_protocol_6).
 pub const TERMS: u32 = 6;
@@ -435,7 +436,7 @@ mod tests {
         protocols.record_range(2, spoken(EARLIEST, next));
         assert!(refused(next).is_some_and(|why| why.contains("c3/gw-1")), "learners count: they have the registry too");
         protocols.record_range(3, Spoken::supported());
-        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 6: upgrade it")));
+        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 7: upgrade it")));
         protocols.record_range(3, spoken(EARLIEST, next));
         assert_eq!(refused(next), None);
         assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));
