@@ -109,6 +109,7 @@ async fn serve_membership(
     let leave_at = tokio::time::Instant::now() + kube::LEAVE_AFTER;
     gateway.hand_over().await;
     if in_pod {
+        gateway.context.plane.announce_shutdown();
         tokio::time::sleep_until(leave_at).await;
     } else {
         wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.state.peers).await;
@@ -440,7 +441,8 @@ impl GatewayContext {
         self.tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.shutdown.clone()));
         self.tasks.spawn(vips.run(self.shutdown.clone()));
         let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
-        self.spawn(extending);
+        // Plug-ins run until the runtime ends, because requests still arrive after the shutdown has begun.
+        tokio::spawn(extending);
         if let Some(config) = &self.config.ingress {
             let proxies = ingress::FrontProxies::from_config(&self.config);
             ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -87,6 +87,7 @@ struct DataPlaneState {
     observer: Observer,
     /// The number of requests handled on the caller's side.
     calls: AtomicU64,
+    is_shutdown_announced: AtomicBool,
     empty_services: EmptyServices,
     sessions: session::SessionPool,
     applications: application::ApplicationPool,
@@ -189,6 +190,7 @@ impl DataPlane {
             balancer,
             observer,
             calls,
+            is_shutdown_announced: AtomicBool::new(false),
             empty_services,
             sessions,
             applications,
@@ -297,6 +299,15 @@ impl DataPlane {
 
     pub(crate) fn count_call(&self) {
         self.0.calls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Tells HTTP/1 clients in each further response to connect anew. The listeners stay open.
+    pub fn announce_shutdown(&self) {
+        self.0.is_shutdown_announced.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_shutdown_announced(&self) -> bool {
+        self.0.is_shutdown_announced.load(Ordering::Relaxed)
     }
 
     /// Resolves when no request has begun on the caller's side for `pause`.

@@ -336,7 +336,8 @@ impl Launcher {
                 if is_ready { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
             });
             tokio::select! {
-                changed = view.changed() => if changed.is_err() { return },
+                // A stopping gateway gets no more views, but its last requests must pass the plug-ins too.
+                changed = view.changed() => if changed.is_err() { return std::future::pending().await },
                 () = any_change => {}
             }
         }

@@ -111,7 +111,7 @@ async fn serve_connection(status: Arc<StatusContext>, stream: TcpStream) {
     };
     let drain = CancellationToken::new();
     let stream: BoxedStream = Box::new(stream);
-    let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, answer);
+    let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, || true, answer);
     if tokio::time::timeout(CONNECTION_WITHIN, serving).await.is_err() {
         debug!("status connection took too long");
     }

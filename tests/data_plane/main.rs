@@ -33,6 +33,7 @@ mod route_policies;
 mod routes;
 mod shared_sessions;
 mod sources;
+mod stopping;
 mod stuck;
 mod surfaces;
 mod traffic_policies;

@@ -246,7 +246,7 @@ impl Surfaces {
 }
 
 /// Starts the listener for connections to `application` that were redirected to the sidecar of `workload`.
-fn in_the_clear(federation: &Federation, workload: &Workload, application: SocketAddr) -> SocketAddr {
+pub(crate) fn in_the_clear(federation: &Federation, workload: &Workload, application: SocketAddr) -> SocketAddr {
     let accepting = LimitedListener::bind(ANY_PORT, Direction::Inbound).expect("bound");
     let (address, plane, shutdown) = (accepting.local_addr(), workload.plane.clone(), federation.shutdown.clone());
     tokio::spawn(async move {

@@ -45,6 +45,7 @@ mod replicas;
 mod root;
 mod rotation;
 mod routes;
+mod routine;
 mod rows;
 mod sidecars;
 mod steering;

@@ -73,7 +73,7 @@ async fn requests(bytes: &[u8], step: usize) -> Vec<Message> {
         })
     };
     let (stream, drain): (BoxedStream, _) = (Box::new(AbortableStream::endless(far)), CancellationToken::new());
-    let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, handle);
+    let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, || true, handle);
     let _ =
         timeout(NOTHING_COMES, async { tokio::select!(() = serving => {}, () = write(bytes, step, near) => {}) }).await;
     take(&seen)

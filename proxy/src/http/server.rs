@@ -170,12 +170,13 @@ pub type Handler = Arc<dyn Fn(Request<RequestBody>) -> Answering + Send + Sync>;
 pub type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// Serves one client's requests in the given version. `quiet` is the idle timeout of a client from outside: for its
-/// connection with HTTP/1, for each stream with HTTP/2.
+/// connection with HTTP/1, for each stream with HTTP/2. For `can_serve`, see [`h1::server::serve`].
 pub async fn serve_client(
     stream: Prefixed<BoxedStream>,
     protocol: DownstreamProtocol,
     quiet: Option<Duration>,
     drain: &CancellationToken,
+    can_serve: impl FnOnce() -> bool,
     handle: Handler,
 ) {
     // Each in its own box, so that a connection only takes the memory that its version needs.
@@ -185,7 +186,7 @@ pub async fn serve_client(
             Box::pin(h2::server::serve(Box::new(stream), carries, drain.cancelled(), handle)).await;
         }
         (_, quiet) => {
-            let serving = h1::server::serve(stream, drain, |request| handle(request));
+            let serving = h1::server::serve(stream, drain, can_serve, |request| handle(request));
             match quiet {
                 Some(quiet) => watched(quiet, serving).await,
                 None => Box::pin(serving).await,

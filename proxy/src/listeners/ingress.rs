@@ -82,15 +82,16 @@ impl Listener {
     pub(super) async fn serve_ingress(self: Arc<Self>, plane: DataPlane, accepted: AcceptedConnection) {
         let ListenerRole::Ingress { load_balancers, security, .. } = &self.role else { return };
         let AcceptedConnection { mut stream, peer, life, mut permit } = accepted;
-        let (drain, metrics) = (life.drain.clone(), plane.metrics().clone());
+        let closing = life.close_pending.clone();
+        let metrics = plane.metrics().clone();
         let mut preface = Preface::new(&mut stream, HEADER_WITHIN);
-        let client = load_balancers.client(&mut preface, peer, &mut permit, &drain, &metrics).await;
+        let client = load_balancers.client(&mut preface, peer, &mut permit, &closing, &metrics).await;
         let Some(client) = client.map(|client| client.ip().to_canonical()) else { return };
         // The ClientHello is read first only if the way depends on it.
         let is_gateway = matches!(security, IngressSecurity::Gateway { .. });
         let mut server_name = None;
         if security.scheme() == Scheme::Https && (is_gateway || plane.view().routes.pass_connections()) {
-            let Some(named) = permit.mark_pending().unless_evicted(preface.server_name(), &drain, &metrics).await
+            let Some(named) = permit.mark_pending().unless_evicted(preface.server_name(), &closing, &metrics).await
             else {
                 return;
             };
@@ -121,7 +122,7 @@ impl Listener {
         let acceptor = TlsAcceptor::from(tls.config.clone());
         let handshake = tokio::select! {
             handshake = accept_new(&acceptor, stream, EXTERNAL_HANDSHAKE_WITHIN, permit.mark_pending(), &metrics) => handshake,
-            () = drain.cancelled() => return,
+            () = closing.cancelled() => return,
         };
         let Some(stream) = handshake.map(Box::new) else { return };
         let negotiated = stream.get_ref().1;

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::{Request, StatusCode};
 use isthmus_model::decision::membership::services_at;
@@ -39,10 +38,6 @@ use crate::pipeline::resolve::destination_from_lookup;
 use crate::pipeline::serve::ServeFuture;
 use crate::pipeline::{plaintext, run, tunnel};
 use crate::upstream::private::PrivateUpstream;
-
-/// The timeout of a handshake once the listener drains. The client may have sent requests already. A completed
-/// handshake allows a graceful close, which shows the client that none of them was read.
-const LAST_HANDSHAKE_WITHIN: Duration = Duration::from_secs(1);
 
 impl Listener {
     pub(super) fn new_connection(
@@ -228,13 +223,10 @@ impl Listener {
     async fn serve_peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: AcceptedConnection) {
         let Some(tls) = self.tls.clone() else { return };
         let AcceptedConnection { stream, peer, life, permit } = accepted;
-        let late = async {
-            life.drain.cancelled().await;
-            tokio::time::sleep(LAST_HANDSHAKE_WITHIN).await;
-        };
+        // A completed handshake allows a graceful close, which shows the client that none of its requests was read.
         let handshake = tokio::select! {
             handshake = handshake::accept_new(&tls, Movable::new(stream), handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
-            () = late => return,
+            () = life.close_pending.cancelled() => return,
         };
         let Some(tls) = handshake else { return };
         let (site, permit) = (InboundTarget::Workload(workload), Some(Arc::new(permit)));

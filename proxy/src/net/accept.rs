@@ -35,6 +35,10 @@ const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(2);
 /// Pause between two attempts to bind.
 const REBIND_PAUSE: Duration = Duration::from_millis(20);
 
+/// How long a new connection may take for its handshake and first bytes once the listener drains. The client may have
+/// sent a request already.
+const LAST_OPENING_WITHIN: Duration = Duration::from_secs(1);
+
 /// Retries `bind` for 2 s while the address is in use, because a predecessor may still be exiting.
 ///
 /// # Errors
@@ -116,6 +120,8 @@ pub struct AcceptedConnection {
 #[derive(Clone, Debug)]
 pub struct Lifetime {
     pub(crate) drain: CancellationToken,
+    /// Ends the connections that are still pending, [`LAST_OPENING_WITHIN`] after `drain`.
+    pub(crate) close_pending: CancellationToken,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -149,7 +155,10 @@ impl Tasks {
     /// No tasks yet. `drain` asks them to finish.
     pub(crate) fn new(drain: CancellationToken) -> Self {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        Self { _stop: stop.clone().drop_guard(), life: Lifetime { drain, stop, tasks } }
+        Self {
+            _stop: stop.clone().drop_guard(),
+            life: Lifetime { drain, close_pending: CancellationToken::new(), stop, tasks },
+        }
     }
 
     /// The handle that tasks get.
@@ -160,6 +169,14 @@ impl Tasks {
     /// Waits until all tasks have ended. There is no timeout: the caller drops this future to stop waiting.
     pub(crate) async fn wait_for_tasks(self) {
         self.life.tasks.close();
+        let overdue = async {
+            self.life.drain.cancelled().await;
+            tokio::time::sleep(LAST_OPENING_WITHIN).await;
+        };
+        tokio::select! {
+            () = self.life.tasks.wait() => return,
+            () = overdue => self.life.close_pending.cancel(),
+        }
         self.life.tasks.wait().await;
     }
 }

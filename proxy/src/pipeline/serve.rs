@@ -5,12 +5,15 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{Method, Request, StatusCode};
+use isthmus_model::service::Endpoint;
 use tokio::time::timeout;
 
 use super::classify::{DETECT_WITHIN, Detected, Detector};
-use super::context::Connection;
+use super::context::{ApplicationPort, Connection, ConnectionScope};
 use super::run;
-use crate::http::server::{DownstreamProtocol, HEAD_WITHIN, PING_ACK_TIMEOUT, PING_EVERY, serve_client};
+use crate::http::server::{Answering, DownstreamProtocol, HEAD_WITHIN, PING_ACK_TIMEOUT, PING_EVERY, serve_client};
+use crate::http::{RequestBody, reply};
 use crate::net::socket::{BoxedStream, ByteStream, Prefixed, set_user_timeout};
 
 /// How long an HTTP/2 client may leave its connection unread: the same time that it has to answer a ping. A healthy
@@ -70,8 +73,61 @@ impl Connection {
             }
             let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
             let connection = Arc::new(self);
-            let handle = move |request| run(connection.clone(), request);
-            serve_client(stream, protocol, idle, &drain, Arc::new(handle)).await;
+            let served = connection.clone();
+            let can_serve = move || served.can_serve_while_draining();
+            let handle = move |request| {
+                if protocol == DownstreamProtocol::Http1 && connection.is_about_to_close() {
+                    run_and_close(connection.clone(), request)
+                } else {
+                    run(connection.clone(), request)
+                }
+            };
+            serve_client(stream, protocol, idle, &drain, can_serve, Arc::new(handle)).await;
         })
     }
+
+    /// Whether the client should connect anew, to reach another gateway or instance. A pod's sidecar gets its signal
+    /// only after the application has exited, so it goes by the workload's readiness.
+    fn is_about_to_close(&self) -> bool {
+        match &self.scope {
+            ConnectionScope::Application(target) => !target.services.is_empty() && !self.is_in_service(target),
+            _ => self.plane.is_shutdown_announced(),
+        }
+    }
+
+    /// Whether a further request is likely to succeed. An application that is out of service may have exited.
+    fn can_serve_while_draining(&self) -> bool {
+        match &self.scope {
+            ConnectionScope::Application(target) => self.is_in_service(target),
+            _ => true,
+        }
+    }
+
+    /// Whether the workload is healthy in any service of the `target` port.
+    fn is_in_service(&self, target: &ApplicationPort) -> bool {
+        let view = self.plane.view();
+        let addresses = || std::iter::once(target.address).chain(target.other_address);
+        let services = target.services.iter().filter_map(|name| view.services.get(name));
+        let mut own = services.flat_map(|service| addresses().flat_map(|address| service.endpoints_at(address)));
+        own.any(Endpoint::has_healthy_port)
+    }
+}
+
+/// Answers an HTTP/1 request with `Connection: close`, unless the exchange needs the connection: for a tunnel, or for
+/// the next step of a login such as NTLM.
+fn run_and_close(connection: Arc<Connection>, request: Request<RequestBody>) -> Answering {
+    let is_connect = request.method() == Method::CONNECT;
+    let version = request.version();
+    let answering = run(connection, request);
+    Box::pin(async move {
+        let mut response = answering.await;
+        let continues = matches!(
+            response.status(),
+            StatusCode::SWITCHING_PROTOCOLS | StatusCode::UNAUTHORIZED | StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        );
+        if !is_connect && !continues {
+            reply::close_after(&mut response, version);
+        }
+        response
+    })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, DATE, UPGRADE};
 use http::{HeaderValue, Method, Request, StatusCode, Version};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::body::{Coding, Http1BodyWriter, Http1SendError};
@@ -31,6 +31,11 @@ const LINGER_QUIET: Duration = Duration::from_secs(5);
 /// Time limit for writing a refusal, and for shutting a connection down.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
+/// How long an idle connection of a draining listener waits for one more request, whose response announces the close.
+/// An unannounced close can cross a request, which few clients repeat. It is short because it delays the exit, and
+/// because a stopping gateway's view no longer changes.
+const LAST_REQUEST_WITHIN: Duration = Duration::from_secs(3);
+
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("keep-alive");
 
@@ -51,10 +56,12 @@ enum NextRequest {
     End,
 }
 
-/// Serves until the client leaves, or until `drain` and the current request is answered.
+/// Serves until the client leaves. After `drain`, the next response is the last. An idle connection then waits for a
+/// request only if `can_serve` says that it would succeed.
 pub async fn serve(
     stream: Prefixed<BoxedStream>,
     drain: &CancellationToken,
+    can_serve: impl FnOnce() -> bool,
     handle: impl Fn(Request<RequestBody>) -> Answering,
 ) {
     let channel = {
@@ -63,7 +70,15 @@ pub async fn serve(
     };
     let _closing = CloseOnDrop(channel.clone());
     let waiting = IdleDeadline::new();
-    let (mut late, mut draining) = (OnWake::new(waiting.takes_too_long()), OnWake::new(drain.cancelled()));
+    let mut late = OnWake::new(waiting.takes_too_long());
+    // Polled only between requests, so the wait begins after a response that was under way.
+    let mut closing = OnWake::new(async {
+        drain.cancelled().await;
+        if can_serve() {
+            Box::pin(sleep(LAST_REQUEST_WITHIN)).await;
+        }
+    });
+    let mut is_closing = false;
     let mut reader = HeadReader::default();
     loop {
         let next = poll_fn(|cx| {
@@ -71,8 +86,8 @@ pub async fn serve(
                 return Poll::Ready(NextRequest::End);
             }
             // The future must not be polled again once it is ready.
-            let is_draining = drain.is_cancelled() || Pin::new(&mut draining).poll(cx).is_ready();
-            let next = poll_request(cx, &channel, &mut reader, is_draining);
+            is_closing = is_closing || Pin::new(&mut closing).poll(cx).is_ready();
+            let next = poll_request(cx, &channel, &mut reader, is_closing);
             if next.is_pending() && reader.has_begun() {
                 waiting.begin_head();
             }
@@ -97,7 +112,7 @@ fn poll_request(
     cx: &mut Context<'_>,
     channel: &SharedChannel,
     reader: &mut HeadReader,
-    is_draining: bool,
+    is_closing: bool,
 ) -> Poll<NextRequest> {
     let mut channel = channel.lock();
     loop {
@@ -111,7 +126,7 @@ fn poll_request(
         }
         match channel.poll_fill(cx) {
             Poll::Ready(Ok(1..)) => {}
-            Poll::Pending if !is_draining || !channel.input.is_empty() => return Poll::Pending,
+            Poll::Pending if !is_closing || !channel.input.is_empty() => return Poll::Pending,
             Poll::Ready(_) | Poll::Pending => return Poll::Ready(NextRequest::End),
         }
     }
@@ -293,13 +308,28 @@ mod tests {
         tokio::spawn(async move {
             let refuse = |_: Request<RequestBody>| -> Answering { Box::pin(std::future::ready(refusal())) };
             let server: BoxedStream = Box::new(server);
-            serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), refuse).await;
+            serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), || true, refuse).await;
         });
         client
     }
 
     fn refusal() -> Response<Body> {
         reply::text(StatusCode::NOT_FOUND, "not here")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_draining_connection_waits_for_a_last_request_only_if_it_can_serve_it() {
+        for (can_serve, expected) in [(true, LAST_REQUEST_WITHIN), (false, Duration::ZERO)] {
+            let (_client, server) = duplex(1024);
+            let server: BoxedStream = Box::new(server);
+            let refuse = |_: Request<RequestBody>| -> Answering { Box::pin(std::future::ready(refusal())) };
+            let drain = CancellationToken::new();
+            drain.cancel();
+
+            let start = Instant::now();
+            serve(Prefixed::new(Bytes::new(), server), &drain, || can_serve, refuse).await;
+            assert_eq!(start.elapsed(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -362,7 +392,7 @@ mod tests {
                 Box::pin(std::future::ready(reply::text(StatusCode::FORBIDDEN, &answer)))
             };
             let server: BoxedStream = Box::new(server);
-            serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), refuse).await;
+            serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), || true, refuse).await;
         });
         let head = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n";
         client.write_all(head).await.expect("written");

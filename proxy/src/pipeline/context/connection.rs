@@ -125,10 +125,12 @@ impl Connection {
     }
 
     /// Awaits `waiting` with the connection marked as pending. Returns `None` if the connection is evicted or its
-    /// listener drains.
+    /// listener has stopped waiting for new connections to begin.
     pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         match &self.permit {
-            Some(permit) => permit.mark_pending().wait_pending(waiting, &self.life.drain, self.plane.metrics()).await,
+            Some(permit) => {
+                permit.mark_pending().wait_pending(waiting, &self.life.close_pending, self.plane.metrics()).await
+            }
             None => Some(waiting.await),
         }
     }
