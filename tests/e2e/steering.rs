@@ -3,6 +3,7 @@
 mod brownout;
 mod events;
 mod external;
+mod promotion;
 mod rehearsal;
 
 use std::fs;

@@ -12,7 +12,7 @@ use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
 use crate::service::headless::NamedInstances;
 use crate::service::selection::{SidecarGroups, Variants};
-use crate::service::{Capacity, CheckKey};
+use crate::service::{Capacity, CheckKey, ReportedServers};
 use crate::value::time::UnixMillis;
 
 /// Whether a remote gateway answers.
@@ -53,6 +53,9 @@ pub struct PeerHealth {
     /// nothing to a reader.
     #[serde(skip)]
     pub sidecars: OrdMap<ServiceName, SidecarGroups>,
+    /// The identities that answer for the services that its cluster exports.
+    #[serde(skip)]
+    pub servers: OrdMap<ServiceName, ReportedServers>,
     /// Whether it supports session affinity: it sends all sessions of a client group to one instance.
     #[serde(default)]
     pub keeps_clients: bool,

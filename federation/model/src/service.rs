@@ -34,6 +34,9 @@ pub const OPAQUE_PORTS: [u16; 14] = [21, 22, 25, 110, 143, 587, 3128, 3306, 4222
 pub const PORTS_PER_SERVICE_MAX: usize = 64;
 /// Distinct workload identities behind one exported service.
 pub const IDENTITIES_PER_EXPORT_MAX: usize = 64;
+/// Server identities in one cluster's health report: few enough that the largest report fits the 32 MiB that earlier
+/// versions accept.
+pub const SERVERS_PER_CLUSTER_MAX: usize = 40_000;
 /// Endpoints of one service in one cluster (ten full EndpointSlices).
 pub const ENDPOINTS_PER_SERVICE_MAX: usize = 10_000;
 
@@ -290,6 +293,27 @@ pub struct Capacity {
     /// All instances.
     pub total: u32,
 }
+
+/// An identity that answers for a service, as its cluster reports it outside the registry. It can name neither another
+/// cluster nor another namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReportedServer {
+    /// The cluster's gateways, for instances without a sidecar.
+    Gateway,
+    /// A service account in the service's namespace.
+    Account(Label),
+}
+
+impl ReportedServer {
+    /// Returns the service account, unless gateways answer.
+    #[must_use]
+    pub fn account(&self) -> Option<&Label> {
+        if let Self::Account(account) = self { Some(account) } else { None }
+    }
+}
+
+/// The identities that answer for one service in one cluster.
+pub type ReportedServers = Arc<[ReportedServer]>;
 
 /// A cluster's export of a service. Endpoints are not included: callers connect to the cluster's gateway, which knows
 /// them. Health does not go through the registry either.

@@ -37,7 +37,7 @@ use crate::rules::telemetry::Telemetry;
 use crate::rules::tenancy::TrustedForwarders;
 use crate::service::headless::{NamedInstance, NamedInstances};
 use crate::service::selection::{SidecarGroups, SidecarId, Variants};
-use crate::service::{AppProtocol, Capacity, ClusterTrust, ServicePort};
+use crate::service::{AppProtocol, Capacity, ClusterTrust, ReportedServers, ServicePort};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
@@ -128,6 +128,8 @@ pub struct View {
     pub offered_variants: OrdMap<ServiceName, Variants>,
     /// The local sidecars of each exported service. Set only on gateways.
     pub offered_sidecars: OrdMap<ServiceName, SidecarGroups>,
+    /// The local identities that answer for each exported service. Set only on gateways.
+    pub offered_servers: OrdMap<ServiceName, ReportedServers>,
     /// The set of services that the view covers.
     pub coverage: Coverage,
     /// The registry's leader, and the staleness of the replicated state.
@@ -189,6 +191,7 @@ impl View {
             offered_instances: OrdMap::new(),
             offered_variants: OrdMap::new(),
             offered_sidecars: OrdMap::new(),
+            offered_servers: OrdMap::new(),
             coverage,
             agreement: ReplicaFreshness::default(),
             routes: RouteTable::default(),
@@ -357,10 +360,11 @@ impl View {
             self.offered_instances.remove(name);
             self.offered_variants.remove(name);
             self.offered_sidecars.remove(name);
+            self.offered_servers.remove(name);
         }
     }
 
-    /// Updates the local capacity, variants, sidecars and instances that are reported for a service.
+    /// Updates the local capacity, variants, sidecars, identities and instances that are reported for a service.
     fn index_exported(&mut self, service: &Service) {
         if service.exported_here {
             self.offered.insert(service.name.clone(), service.local_capacity(|_| true));
@@ -379,6 +383,11 @@ impl View {
             self.offered_sidecars.remove(&service.name);
         } else {
             self.offered_sidecars.insert(service.name.clone(), sidecars);
+        }
+        if service.exported_here && !service.endpoints.is_empty() {
+            self.offered_servers.insert(service.name.clone(), service.local_servers());
+        } else {
+            self.offered_servers.remove(&service.name);
         }
         let instances = service.headless.as_ref().and_then(|headless| headless.get(&self.site.cluster));
         match instances.filter(|_| service.exported_here) {

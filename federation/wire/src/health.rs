@@ -17,8 +17,11 @@ use isthmus_model::service::selection::{
     LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, VARIANTS_PER_CLUSTER_MAX,
     VARIANTS_PER_SERVICE_MAX, Variant, Variants,
 };
-use isthmus_model::service::{Capacity, ENDPOINTS_PER_SERVICE_MAX};
-use isthmus_model::value::map::{DiffItem, OrdMap};
+use isthmus_model::service::{
+    Capacity, ENDPOINTS_PER_SERVICE_MAX, IDENTITIES_PER_EXPORT_MAX, ReportedServer, ReportedServers,
+    SERVERS_PER_CLUSTER_MAX,
+};
+use isthmus_model::value::map::{DiffItem, OrdMap, key};
 use isthmus_model::value::time::UnixMillis;
 
 pub use stream::{Updates, watch};
@@ -27,7 +30,8 @@ use crate::error::WireError;
 use crate::peer::{HealthUpdate, ServiceCapacity, ServiceInstances, ServiceSidecars, ServiceVariants};
 use crate::{field, instances, peer, sidecars};
 
-/// The largest encoded [`HealthUpdate`]: [`EXPORTS_PER_CLUSTER_MAX`] services of at most 140 bytes each,
+/// The largest encoded [`HealthUpdate`]: [`EXPORTS_PER_CLUSTER_MAX`] services of at most 150 bytes each,
+/// [`SERVERS_PER_CLUSTER_MAX`] service accounts of at most 65,
 /// [`INSTANCES_PER_CLUSTER_MAX`] instances of at most 750, [`VARIANTS_PER_CLUSTER_MAX`] variants of at most 700, and
 /// [`SIDECARS_PER_CLUSTER_MAX`] sidecars of at most 160. For gRPC's decoding limit, whose default of 4 MiB is too
 /// small.
@@ -47,6 +51,8 @@ pub struct ExportedHealth {
     pub variants: OrdMap<ServiceName, Variants>,
     /// The sidecars of services: [`SIDECARS_PER_CLUSTER_MAX`] at most.
     pub sidecars: OrdMap<ServiceName, SidecarGroups>,
+    /// The identities that answer for `services`: [`SERVERS_PER_CLUSTER_MAX`] at most.
+    pub servers: OrdMap<ServiceName, ReportedServers>,
 }
 
 /// The first message of a stream.
@@ -86,12 +92,12 @@ pub fn delta_update(from: &ExportedHealth, to: &ExportedHealth) -> Option<Health
         };
         update.sidecars.push(ServiceSidecars { service: name.to_string(), groups: sidecars::encode(groups) });
     }
-    for item in from.services.diff(&to.services) {
-        match item {
-            DiffItem::Add(name, capacity) | DiffItem::Update { new: (name, capacity), .. } => {
-                update.services.push(encode(name, capacity));
-            }
-            DiffItem::Remove(name, _) => update.removed.push(name.to_string()),
+    let changed = from.services.diff(&to.services).map(key).chain(from.servers.diff(&to.servers).map(key));
+    for name in BTreeSet::from_iter(changed) {
+        let servers = to.servers.get(name).map(|servers| &**servers).unwrap_or_default();
+        match to.services.get(name) {
+            Some(capacity) => update.services.push(encode(name, capacity, servers)),
+            None => update.removed.push(name.to_string()),
         }
     }
     (update != heartbeat()).then_some(update)
@@ -111,7 +117,9 @@ pub fn apply_delta(offered: &mut ExportedHealth, update: &HealthUpdate) -> Resul
     let instances = apply_instances(&offered.instances, &update.instances)?;
     let variants = apply_variants(&offered.variants, &update.variants)?;
     let sidecars = apply_sidecars(&offered.sidecars, &update.sidecars)?;
+    let servers = apply_servers(&offered.servers, update)?;
     apply_capacities(&mut offered.services, update)?;
+    offered.servers = servers;
     (offered.instances, offered.variants, offered.sidecars) = (instances, variants, sidecars);
     Ok(())
 }
@@ -131,9 +139,10 @@ pub fn apply_peer_update(
         instances: known.instances,
         variants: known.variants,
         sidecars: known.sidecars,
+        servers: known.servers,
     };
     apply_delta(&mut offered, update)?;
-    let ExportedHealth { services, instances, variants, sidecars } = offered;
+    let ExportedHealth { services, instances, variants, sidecars, servers } = offered;
     let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, activity, .. } = *update;
     let activity = activity.map(|peer::Activity { is_rendezvous, has_calls, uses_limits }| Activity {
         is_rendezvous,
@@ -148,12 +157,44 @@ pub fn apply_peer_update(
         instances,
         variants,
         sidecars,
+        servers,
         keeps_clients,
         knows_sidecars,
         protocol,
         activity,
         ..known
     })
+}
+
+fn apply_servers(
+    known: &OrdMap<ServiceName, ReportedServers>,
+    update: &HealthUpdate,
+) -> Result<OrdMap<ServiceName, ReportedServers>, WireError> {
+    const ACCOUNTS: &str = "health.services.accounts";
+    let mut next = known.clone();
+    for name in &update.removed {
+        next.remove(&field::name::<ServiceName>("health.removed", name)?);
+    }
+
+    let mut has_new_servers = false;
+    for record in &update.services {
+        let name: ServiceName = field::name("health.services.service", &record.service)?;
+        field::count(ACCOUNTS, record.accounts.len(), IDENTITIES_PER_EXPORT_MAX)?;
+        let accounts = record.accounts.iter().map(|name| field::name(ACCOUNTS, name).map(ReportedServer::Account));
+        let gateway = record.terminated.then_some(Ok(ReportedServer::Gateway));
+        let servers: ReportedServers = gateway.into_iter().chain(accounts).collect::<Result<_, _>>()?;
+        if servers.is_empty() {
+            next.remove(&name);
+        } else if next.get(&name) != Some(&servers) {
+            next.insert(name, servers);
+            has_new_servers = true;
+        }
+    }
+
+    if has_new_servers {
+        field::count(ACCOUNTS, next.values().map(|servers| servers.len()).sum(), SERVERS_PER_CLUSTER_MAX)?;
+    }
+    Ok(next)
 }
 
 fn apply_sidecars(
@@ -245,8 +286,14 @@ fn apply_capacities(services: &mut Capacities, update: &HealthUpdate) -> Result<
     Ok(())
 }
 
-fn encode(name: &ServiceName, capacity: &Capacity) -> ServiceCapacity {
-    ServiceCapacity { service: name.to_string(), ready: capacity.ready, total: capacity.total }
+fn encode(name: &ServiceName, capacity: &Capacity, servers: &[ReportedServer]) -> ServiceCapacity {
+    ServiceCapacity {
+        service: name.to_string(),
+        ready: capacity.ready,
+        total: capacity.total,
+        accounts: servers.iter().filter_map(ReportedServer::account).map(ToString::to_string).collect(),
+        terminated: servers.contains(&ReportedServer::Gateway),
+    }
 }
 
 fn decode(record: &ServiceCapacity) -> Result<(ServiceName, Capacity), WireError> {
@@ -304,9 +351,14 @@ mod tests {
         let sidecars = (1..4_u64).prop_map(move |count| -> SidecarGroups { Arc::new([group(count)]) });
         let name = (0..12_u8).prop_map(|number| format!("shop/s{number}").parse().expect("valid"));
         let sidecars = prop::collection::btree_map(name, sidecars, 0..4).prop_map(OrdMap::from);
-        (capacities(), instances, variants, sidecars).prop_map(|(services, instances, variants, sidecars)| {
-            ExportedHealth { services, instances, variants, sidecars }
-        })
+        (capacities(), instances, variants, sidecars, 0..3_usize).prop_map(
+            |(services, instances, variants, sidecars, count)| {
+                let all = [ReportedServer::Gateway, ReportedServer::Account("reviews".parse().expect("valid"))];
+                let listed = services.keys().filter(|_| count > 0);
+                let servers = listed.map(|name| (name.clone(), ReportedServers::from(&all[..count]))).collect();
+                ExportedHealth { services, instances, variants, sidecars, servers }
+            },
+        )
     }
 
     proptest! {
@@ -324,7 +376,7 @@ mod tests {
     }
 
     fn capacity_update(service: &str, ready: u32, total: u32) -> HealthUpdate {
-        let record = ServiceCapacity { service: service.to_owned(), ready, total };
+        let record = ServiceCapacity { service: service.to_owned(), ready, total, ..ServiceCapacity::default() };
         HealthUpdate { services: vec![record], ..heartbeat() }
     }
 
@@ -336,9 +388,18 @@ mod tests {
         let mut removing = capacity_update("Shop/Reviews", 0, 0);
         removing.removed.push("shop/reviews".to_owned());
         let flood = HealthUpdate { removed: vec![String::new(); EXPORTS_PER_CLUSTER_MAX + 1], ..heartbeat() };
-        for bad in
-            [removing, capacity_update("shop/reviews", 3, 2), capacity_update("shop/reviews", 0, u32::MAX), flood]
-        {
+        let mut foreign = capacity_update("shop/reviews", 1, 1);
+        foreign.services[0].accounts = vec!["bank/teller".to_owned()];
+        let mut crowd = capacity_update("shop/reviews", 1, 1);
+        crowd.services[0].accounts = vec!["reviews".to_owned(); IDENTITIES_PER_EXPORT_MAX + 1];
+        for bad in [
+            removing,
+            foreign,
+            crowd,
+            capacity_update("shop/reviews", 3, 2),
+            capacity_update("shop/reviews", 0, u32::MAX),
+            flood,
+        ] {
             assert!(apply_delta(&mut received, &bad).is_err());
             assert_eq!(received, before);
         }
@@ -360,7 +421,13 @@ mod tests {
     #[test]
     fn the_largest_update_fits_its_bound() {
         let label = "a".repeat(63);
-        let record = ServiceCapacity { service: format!("{label}/{label}"), ready: u32::MAX, total: u32::MAX };
+        let record = ServiceCapacity {
+            service: format!("{label}/{label}"),
+            ready: u32::MAX,
+            total: u32::MAX,
+            accounts: Vec::new(),
+            terminated: true,
+        };
         let capacity = prost::Message::encoded_len(&HealthUpdate { services: vec![record], ..heartbeat() });
         let instance = crate::peer::Instance {
             hostname: label.clone(),
@@ -379,6 +446,7 @@ mod tests {
         let sidecars = vec![ServiceSidecars { service: format!("{label}/{label}"), groups }];
         let sidecar = prost::Message::encoded_len(&HealthUpdate { sidecars, ..heartbeat() });
         let all = capacity * EXPORTS_PER_CLUSTER_MAX
+            + (label.len() + 2) * SERVERS_PER_CLUSTER_MAX
             + instance * INSTANCES_PER_CLUSTER_MAX
             + variant * VARIANTS_PER_CLUSTER_MAX
             + sidecar * SIDECARS_PER_CLUSTER_MAX;

@@ -9,11 +9,11 @@ use isthmus_model::decision::drain;
 use isthmus_model::health::SignedSummary;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::tenancy::SharedLimit;
-use isthmus_model::service::Capacity;
 use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
 use isthmus_model::service::selection::{
     SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
 };
+use isthmus_model::service::{Capacity, SERVERS_PER_CLUSTER_MAX};
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
@@ -175,8 +175,9 @@ pub(super) fn offered_services(view: &View, now: UnixMillis) -> ExportedHealth {
     let instances = select_within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
     let count = |sidecars: &SidecarGroups| sidecars.iter().map(|group| group.ids.len()).sum();
     let sidecars = select_within_limit(&view.offered_sidecars, SIDECARS_PER_CLUSTER_MAX, count);
+    let servers = select_within_limit(&view.offered_servers, SERVERS_PER_CLUSTER_MAX, |all| all.len());
     let Some(since) = view.draining else {
-        return ExportedHealth { services: view.offered.clone(), instances, variants, sidecars };
+        return ExportedHealth { services: view.offered.clone(), instances, variants, sidecars, servers };
     };
     let drained =
         |variant: &Variant| Variant { capacity: remaining(since, &variant.capacity), labels: variant.labels.clone() };
@@ -199,6 +200,7 @@ pub(super) fn offered_services(view: &View, now: UnixMillis) -> ExportedHealth {
         instances,
         variants: variants.collect(),
         sidecars: sidecars.filter(|(_, sidecars)| count(sidecars) > 0).collect(),
+        servers,
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::catalog::{Imports, LocalCatalog};
 use crate::health::{DialTargets, LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness};
+use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
 use crate::registry::exports::{ExportsByCluster, RegisteredExport};
@@ -24,7 +25,9 @@ use crate::rules::tenancy::TrustedForwarders;
 use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
-use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
+use crate::service::{
+    Capacity, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX, ReportedServer, ServicePort,
+};
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
 const ADDRESS_ID_STRIDE: NodeId = 1 << 48;
@@ -329,11 +332,15 @@ impl ViewSources {
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
         let peer = self.health_reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
+        // A standby's first instance must be callable without a quorum, so the cluster's own reports add identities to
+        // its committed export. The cluster could write the same ones to the registry.
+        let reports = self.health_reports(cluster).filter_map(|peer| peer.servers.get(name));
+        let reported: BTreeSet<&ReportedServer> = reports.flat_map(|servers| servers.iter()).collect();
         RemoteBackend {
             cluster: cluster.clone(),
             ports: offer.export.ports.iter().map(|port| port.port).collect(),
-            identities: offer.export.identities.clone(),
-            gateway_terminates_tls: offer.export.terminated,
+            identities: server_identities(name, &offer.export.identities, &reported),
+            gateway_terminates_tls: offer.export.terminated || reported.contains(&ReportedServer::Gateway),
             capacity: peer.map_or(Capacity { ready: 1, total: 1 }, capacity_at),
             variant: None,
             sidecars,
@@ -386,6 +393,19 @@ impl ViewSources {
         }
         probed.into()
     }
+}
+
+/// Returns the workloads that may answer for `service`. At the limit the reported ones win, because they are newer.
+fn server_identities(
+    service: &ServiceName,
+    committed: &BTreeSet<WorkloadName>,
+    reported: &BTreeSet<&ReportedServer>,
+) -> BTreeSet<WorkloadName> {
+    let accounts = reported.iter().filter_map(|server| server.account().cloned());
+    let reported: BTreeSet<WorkloadName> = accounts
+        .map(|service_account| WorkloadName { namespace: service.namespace.clone(), service_account })
+        .collect();
+    reported.iter().chain(committed.difference(&reported)).take(IDENTITIES_PER_EXPORT_MAX).cloned().collect()
 }
 
 /// The union, by number, of the ports of all exports and of the local service, so that local calls do not depend on

@@ -291,6 +291,7 @@ impl<'a> SourcesChange<'a> {
                     let names = names.chain(was.instances.diff(&is.instances).map(key));
                     let names = names.chain(was.variants.diff(&is.variants).map(key));
                     let names = names.chain(was.sidecars.diff(&is.sidecars).map(key));
+                    let names = names.chain(was.servers.diff(&is.servers).map(key));
                     touched.extend(names.filter(|name| offered.contains_key(*name)));
                 }
                 (None, Some(_)) | (Some(_), None) => touched.extend(offered.keys()),

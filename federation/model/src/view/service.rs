@@ -15,7 +15,10 @@ use crate::service::selection::{
     Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_SERVICE_MAX,
     Variant, VariantId, Variants,
 };
-use crate::service::{AppProtocol, Capacity, Endpoint, ExportTo, Preference, ServicePort, TunnelRules};
+use crate::service::{
+    AppProtocol, Capacity, Endpoint, ExportTo, IDENTITIES_PER_EXPORT_MAX, Preference, ReportedServer, ReportedServers,
+    ServicePort, TunnelRules,
+};
 
 /// The instances of a headless service.
 pub type InstancesByCluster = BTreeMap<ClusterName, NamedInstances>;
@@ -249,6 +252,15 @@ impl Service {
             u32::try_from(endpoints.count()).unwrap_or(u32::MAX)
         };
         Capacity { ready: count(&|one| one.has_healthy_port()), total: count(&|one| !one.secondary) }
+    }
+
+    /// The identities that answer for the local instances, ready or not.
+    pub(super) fn local_servers(&self) -> ReportedServers {
+        let servers = self.endpoints.iter().map(|endpoint| match endpoint.sidecar_port {
+            Some(_) => ReportedServer::Account(endpoint.workload.service_account.clone()),
+            None => ReportedServer::Gateway,
+        });
+        BTreeSet::from_iter(servers).into_iter().take(IDENTITIES_PER_EXPORT_MAX).collect()
     }
 
     /// The variants of the local instances.

@@ -4,9 +4,9 @@
 //! decode to a gigabyte.
 
 use isthmus_model::registry::{EXPORTS_PER_CLUSTER_MAX, NODES_MAX};
-use isthmus_model::service::PORTS_PER_SERVICE_MAX;
 use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
 use isthmus_model::service::selection::{LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, VARIANTS_PER_CLUSTER_MAX};
+use isthmus_model::service::{PORTS_PER_SERVICE_MAX, SERVERS_PER_CLUSTER_MAX};
 use prost::Message;
 use prost::bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -29,8 +29,9 @@ struct RepeatedField(&'static str, &'static [u32], usize);
 
 /// The entry limit of each repeated field. Service lists get twice the limit, because one message can withdraw all
 /// services and add as many new ones.
-const REPEATED_FIELDS: [RepeatedField; 18] = [
+const REPEATED_FIELDS: [RepeatedField; 19] = [
     RepeatedField("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
+    RepeatedField("health.services.accounts", &[1, 4], SERVERS_PER_CLUSTER_MAX),
     RepeatedField("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
     RepeatedField("health.instances.service", &[4], 2 * INSTANCES_PER_CLUSTER_MAX),
     RepeatedField("health.instances", &[4, 2], INSTANCES_PER_CLUSTER_MAX),
@@ -171,7 +172,7 @@ mod tests {
         };
         let mut counts = [0; REPEATED_FIELDS.len()];
         count_entries(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
-        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0]);
+        assert_eq!(counts, [0, 0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0]);
         assert_eq!(decode(&update.encode_to_vec()), Ok(update));
     }
 

@@ -78,8 +78,8 @@ pub fn diff_field(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> O
     (from != to).then(|| to.map(|bytes| bytes.to_vec()).unwrap_or_default())
 }
 
-/// Whether a caller that still uses `old` would choose the wrong cluster, or get a wrong DNS answer. A stale choice of
-/// instance is not urgent, because the destination cluster's gateway corrects it.
+/// Whether a caller that still uses `old` would choose the wrong cluster, refuse its servers, or get a wrong DNS
+/// answer. A stale choice of instance is not urgent, because the destination cluster's gateway corrects it.
 #[must_use]
 pub fn is_urgent_change(old: &ExportedHealth, new: &ExportedHealth) -> bool {
     let share = |of: &Capacity| {
@@ -91,6 +91,7 @@ pub fn is_urgent_change(old: &ExportedHealth, new: &ExportedHealth) -> bool {
         all.iter().map(|Variant { labels, capacity }| (labels.clone(), share(capacity))).collect::<Vec<_>>()
     };
     old.instances != new.instances
+        || old.servers != new.servers
         || old
             .services
             .diff(&new.services)
@@ -103,6 +104,7 @@ pub fn is_urgent_change(old: &ExportedHealth, new: &ExportedHealth) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use isthmus_model::service::ReportedServer;
     use isthmus_model::value::map::OrdMap;
 
     use super::*;
@@ -123,6 +125,16 @@ mod tests {
             assert_eq!(is_urgent_change(&offered(old), &offered(new)), is_urgent, "{old:?} to {new:?}");
         }
         assert!(is_urgent_change(&ExportedHealth::default(), &offered((1, 1))));
+    }
+
+    #[test]
+    fn a_new_identity_is_urgent_and_part_of_the_summary() {
+        let mut new = offered((1, 1));
+        new.servers.insert("shop/till".parse().expect("valid"), [ReportedServer::Gateway].into());
+        assert!(is_urgent_change(&offered((1, 1)), &new));
+
+        let signed = encode_signed(&full_update(&new), UnixMillis(7), Vec::new(), |_| Some(Vec::new())).expect("small");
+        assert_eq!(decode_verified(&signed, |_, _, _| true).expect("valid").health.servers, new.servers);
     }
 
     #[test]

@@ -29,7 +29,7 @@ enum Step {
     Treats(u8, Option<usize>),
     /// The route with this number is set for these services, with a path of this length, or is removed.
     Routes(u8, Option<(Vec<u8>, usize)>),
-    Hears(NodeId, PeerHealth),
+    Hears(NodeId, Box<PeerHealth>),
     Forgets(NodeId),
     Fails(u8),
     Answers(u8),
@@ -142,7 +142,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => (0..3_u8, any::<bool>()).prop_map(|(number, guards)| Step::Guards(number, guards)),
         1 => (0..SERVICES, prop::option::of(1..3_usize)).prop_map(|(number, limit)| Step::Treats(number, limit)),
         3 => any_route().prop_map(|(number, route)| Step::Routes(number, route)),
-        4 => (1..6_u64, any_health()).prop_map(|(node, health)| Step::Hears(node, health)),
+        4 => (1..6_u64, any_health()).prop_map(|(node, health)| Step::Hears(node, Box::new(health))),
         1 => (1..6_u64).prop_map(Step::Forgets),
         1 => (20..24_u8).prop_map(Step::Fails),
         1 => (20..24_u8).prop_map(Step::Answers),
@@ -231,7 +231,7 @@ impl World {
                     None => drop(self.catalog.routes.remove(&key)),
                 }
             }
-            Step::Hears(node, health) => drop(self.peers.insert(node, health)),
+            Step::Hears(node, health) => drop(self.peers.insert(node, *health)),
             Step::Forgets(node) => drop(self.peers.remove(&node)),
             Step::Fails(host) => {
                 self.health.unresponsive.insert(([127, 0, 11, host], 8080).into());

@@ -1,0 +1,49 @@
+//! A standby gets its first instance after the active site has died with the registry's only vote.
+
+use crate::federation::{Cluster, port, start};
+use crate::workload::{Client, HTTP, answers_from, application, call, sidecar};
+
+fn export(cluster: &Cluster, service: &str, fields: &str) {
+    let manifest = format!("{{service: shop/{service}, ports: {{http: {HTTP}}}, {fields}}}");
+    cluster.write(&format!("{service}.yaml"), &manifest);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_never_had_an_instance_takes_over_without_a_quorum() {
+    let [mut active] = start(["us-east"]).await;
+    let [mut standby, mut caller] = ["us-west", "eu-central"].map(|name| Cluster::new(name, ""));
+    tokio::join!(
+        active.admit(&mut standby, &["--cluster", "us-west", "--role", "guest"]),
+        active.admit(&mut caller, &["--cluster", "eu-central", "--role", "guest"]),
+    );
+    let address = standby.host(20);
+    let (client, _primary, _replica, _sidecar) = tokio::join!(
+        Client::run(&caller, "productpage", 30),
+        application(&active, "db", active.host(20)),
+        application(&standby, "db", address),
+        sidecar(&standby, "meshed", address, ""),
+    );
+    let services = [("plain", false), ("meshed", true)];
+    for (service, _) in services {
+        export(&active, service, &format!("priority: 1, instances: [{}]", active.host(20)));
+        export(&standby, service, "priority: 2, instances: []");
+    }
+    for (service, _) in services {
+        caller.sees(service, "us-west", 0).await;
+        answers_from(client.outbound(), service, "us-east").await;
+    }
+
+    active.crash().await;
+    export(&standby, "late", &format!("instances: [{address}]"));
+    for (service, has_sidecar) in services {
+        export(&standby, service, &format!("priority: 2, instances: [{address}], sidecar: {has_sidecar}"));
+    }
+
+    for (service, _) in services {
+        tokio::join!(
+            answers_from(client.outbound(), service, "us-west"),
+            answers_from(caller.at(port::EGRESS), service, "us-west"),
+        );
+    }
+    call(caller.at(port::EGRESS), "late").await.expect_err("a new export needs the registry");
+}
