@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
 use isthmus_model::catalog::LocalCatalog;
@@ -10,11 +11,15 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::TrustedForwarders;
 use isthmus_model::service::headless::PodNetworks;
-use isthmus_model::view::{Builder, Site, View, ViewSources};
+use isthmus_model::view::{Builder, ReadinessHistory, Site, View, ViewSources};
 use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::status::RegistryStatus;
+
+/// The interval at which the history's deadlines, which are minutes long, are applied.
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The inputs of a gateway's view.
 pub struct ViewInputs {
@@ -44,22 +49,26 @@ pub struct ViewInputs {
     pub targets: watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>>,
     /// The results of probes and health checks.
     pub health: watch::Receiver<Arc<LocalHealth>>,
+    /// The past of the local instances. The publisher continues it.
+    pub history: watch::Sender<ReadinessHistory>,
     /// The registry's status.
     pub status: watch::Receiver<RegistryStatus>,
 }
 
 impl ViewInputs {
-    fn sources(&mut self) -> ViewSources {
+    /// Reads the inputs, and records the changes since `before` in the history.
+    fn sources(&mut self, before: Option<&ViewSources>) -> ViewSources {
         let registry = self.registry.borrow_and_update().clone();
         let status = self.status.borrow_and_update().clone();
         let agreement = status.freshness(&registry);
-        ViewSources {
+        let mut sources = ViewSources {
             site: self.site.clone(),
             registry,
             catalog: self.catalog.borrow_and_update().clone(),
             peers: self.peers.borrow_and_update().clone(),
             targets: self.targets.borrow_and_update().clone(),
             health: self.health.borrow_and_update().clone(),
+            history: ReadinessHistory::default(),
             vip_range: self.vip_range,
             ingress: self.ingress.clone(),
             health_path: self.health_path.clone(),
@@ -68,7 +77,13 @@ impl ViewInputs {
             has_brownout_failover: self.has_brownout_failover,
             forwarders: self.forwarders.clone(),
             agreement,
-        }
+        };
+
+        let mut history = self.history.borrow().clone();
+        history.record(before, &sources, SystemTime::now().into());
+        self.history.send_if_modified(|known| std::mem::replace(known, history.clone()) != history);
+        sources.history = history;
+        sources
     }
 
     /// Waits for any input to change. `false` when one has ended.
@@ -89,15 +104,19 @@ impl ViewInputs {
 /// batched into the next one; an unchanged view is not published.
 #[must_use]
 pub fn start(mut inputs: ViewInputs, shutdown: CancellationToken) -> watch::Receiver<Arc<View>> {
-    let mut builder = Builder::new(inputs.sources());
+    let mut builder = Builder::new(inputs.sources(None));
     let (publish, view) = watch::channel(builder.view().clone());
     tokio::spawn(async move {
+        let mut deadlines = interval(DEADLINE_CHECK_INTERVAL);
+        deadlines.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
+            let before = tokio::select! {
                 () = shutdown.cancelled() => return,
-                alive = inputs.changed() => if !alive { return },
-            }
-            if let Some(next) = builder.build_if_changed(inputs.sources()) {
+                alive = inputs.changed() => if alive { Some(builder.sources()) } else { return },
+                _ = deadlines.tick() => if builder.sources().history.has_deadlines() { None } else { continue },
+            };
+            let sources = inputs.sources(before);
+            if let Some(next) = builder.build_if_changed(sources) {
                 publish.send_replace(next);
             }
         }

@@ -4,6 +4,7 @@
 //! readers of the view, and report readiness last.
 
 mod enroll;
+mod history;
 mod inputs;
 mod path_discovery;
 
@@ -205,6 +206,7 @@ impl RunningGateway {
         let (source, catalog, health, fetched) = watch_services(&config, pod.is_some(), &tasks, &shutdown).await?;
         let (quotas, peers) = start_peer_tasks(&handle, member.node, (&config, &catalog, &paths), &tasks, &shutdown);
         let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
+        tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);

@@ -288,6 +288,7 @@ impl Federation {
             peers,
             targets,
             health,
+            history: Default::default(),
             status,
         };
         let view = publish::start(inputs, shutdown.clone());

@@ -286,6 +286,7 @@ impl Host {
                 catalog,
                 peers,
                 health,
+                history: Default::default(),
                 status,
                 targets: self.targets.subscribe(),
             },

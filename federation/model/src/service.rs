@@ -93,7 +93,8 @@ pub struct Endpoint {
     /// Service ports that fail the gateway's probes. Only a hint: they are still used if there is no other endpoint.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent: BTreeSet<u16>,
-    /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one.
+    /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one. In a
+    /// sidecar, it is set for every endpoint that does not count towards its service's capacity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
     /// Whether the only evidence that the address belongs to an untrusted namespace is that namespace's own
@@ -113,6 +114,12 @@ impl Endpoint {
     #[must_use]
     pub fn accepts_traffic(&self) -> bool {
         self.ready && !self.secondary
+    }
+
+    /// Identifies the instance within its service. The port tells several processes at one address apart.
+    #[must_use]
+    pub fn instance_key(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.ports.values().next().copied().unwrap_or_default())
     }
 
     /// Whether the endpoint has the labels of `variant`. `None` matches every endpoint.
@@ -174,6 +181,9 @@ pub struct LocalService {
     /// Whether its ready endpoints are all terminating, and count as ready only because there are no others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_terminating: bool,
+    /// The addresses of its terminating endpoints.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub terminating: BTreeSet<IpAddr>,
     /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
@@ -290,7 +300,7 @@ impl LocalService {
 pub struct Capacity {
     /// Ready instances.
     pub ready: u32,
-    /// All instances.
+    /// Ready and lost instances, without those that start or stop in routine work.
     pub total: u32,
 }
 

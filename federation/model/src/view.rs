@@ -11,6 +11,7 @@
 mod build;
 mod builder;
 mod extent;
+mod history;
 mod ingress;
 mod instances;
 mod policies;
@@ -44,6 +45,7 @@ use crate::value::time::UnixMillis;
 pub use build::ViewSources;
 pub use builder::Builder;
 pub use extent::{ClusterIps, DerivedService, Extent, NamedCluster};
+pub use history::ReadinessHistory;
 pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, IngressPortName, IngressPorts};
 pub use instances::AliasedInstance;
 pub use policies::PolicyTarget;

@@ -102,6 +102,7 @@ pub(super) fn view_inputs(
         peers: peers.clone(),
         targets: paths.watch_dial_targets(),
         health,
+        history: watch::Sender::new(super::history::load(&member.data)),
         status: handle.status(),
     })
 }

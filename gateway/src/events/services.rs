@@ -119,7 +119,8 @@ fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCap
     let count = |is_meant: &dyn Fn(&Endpoint) -> bool| {
         u32::try_from(service.endpoints.iter().filter(|one| is_meant(one)).count()).unwrap_or(u32::MAX)
     };
-    let (ready, total) = (count(&Endpoint::has_healthy_port), count(&|one| !one.secondary));
+    let ready = count(&Endpoint::has_healthy_port);
+    let total = count(&|one| service.counts_endpoint(one));
     let silent = BTreeSet::from_iter(service.endpoints.iter().flat_map(|one| &one.silent));
     let worst = silent
         .into_iter()

@@ -204,6 +204,7 @@ impl World {
             peers: Arc::new(peers()),
             targets: Arc::default(),
             health: Arc::new(LocalHealth::default()),
+            history: Default::default(),
             vip_range: config.vip_range,
             ingress: None,
             pod_networks: Arc::default(),

@@ -117,6 +117,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         catalog: Arc::new(catalog),
         peers: Arc::new(peers.into_iter().collect::<PeerTable>()),
         health: Arc::default(),
+        history: Default::default(),
         vip_range: Some("10.0.0.0/15".parse().expect("valid")),
         ingress: None,
         pod_networks: Arc::default(),

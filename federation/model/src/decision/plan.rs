@@ -343,7 +343,7 @@ fn candidates(
     let local = service
         .endpoints
         .iter()
-        .filter(|endpoint| is_offered && !endpoint.secondary && endpoint.ports.contains_key(&port));
+        .filter(|endpoint| is_offered && service.counts_endpoint(endpoint) && endpoint.ports.contains_key(&port));
     let shares = service.locality_shares(port);
     let share_of = |locality: Option<&Locality>| match locality {
         _ if shares.is_empty() => Some(0),

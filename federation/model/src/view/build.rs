@@ -1,5 +1,6 @@
 //! Builds a complete view from all of a gateway's sources.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use imbl::OrdMap;
 use ipnet::IpNet;
 
 use super::{
-    ConsumerTraffic, Coverage, GatewayEndpoint, Members, NamedCluster, RemoteBackend, RemoteCluster, RemoteVariant,
-    Service, Site, Steering, View,
+    ConsumerTraffic, Coverage, GatewayEndpoint, Members, NamedCluster, ReadinessHistory, RemoteBackend, RemoteCluster,
+    RemoteVariant, Service, Site, Steering, View,
 };
 use crate::catalog::{Imports, LocalCatalog};
 use crate::health::{DialTargets, LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness};
@@ -47,6 +48,8 @@ pub struct ViewSources {
     pub targets: Arc<BTreeMap<NodeId, DialTargets>>,
     /// The results of probes and health checks.
     pub health: Arc<LocalHealth>,
+    /// The past of the local instances.
+    pub history: ReadinessHistory,
     /// The local cluster's range of virtual addresses.
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the gateways' ingress, if they accept requests from outside.
@@ -221,6 +224,7 @@ impl ViewSources {
             export_to: local.and_then(|local| local.settings.as_ref()?.export_to.clone()),
             is_private: local.is_some_and(|local| !local.exported),
             endpoints,
+            in_transition: self.history.in_transition(name),
             remotes,
             traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),
             routes: routes.routes_for(name, &ports, None),
@@ -328,9 +332,11 @@ impl ViewSources {
         cluster: &Arc<RemoteCluster>,
         offer: &RegisteredExport,
     ) -> RemoteBackend {
-        // All gateways of a cluster report on the same instances, so the highest ready count wins.
+        // All gateways of a cluster report on the same instances, so the highest ready count wins. Among equals
+        // the fewest losses do, because a gateway without a history takes starting instances for lost.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
-        let peer = self.health_reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
+        let rank = |Capacity { ready, total }| (ready, total > 0, Reverse(total));
+        let peer = self.health_reports(cluster).max_by_key(|peer| rank(capacity_at(peer)));
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
         // A standby's first instance must be callable without a quorum, so the cluster's own reports add identities to
         // its committed export. The cluster could write the same ones to the registry.
@@ -350,7 +356,7 @@ impl ViewSources {
     /// Returns the endpoints, with failing ports marked in `silent`. An endpoint that has not passed the service's
     /// health check has all its ports marked. Only one address of a dual-stack pod gets traffic, preferably one that
     /// passes its probes.
-    fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
+    pub(super) fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
         let has_failed = |endpoint: &Endpoint, port: &u16| {
             self.health.unresponsive.contains(&SocketAddr::new(endpoint.address, *port))
         };

@@ -39,6 +39,12 @@ impl Builder {
         Self { sources, routes, view }
     }
 
+    /// The sources of the last view.
+    #[must_use]
+    pub fn sources(&self) -> &ViewSources {
+        &self.sources
+    }
+
     /// The last view.
     #[must_use]
     pub fn view(&self) -> &Arc<View> {
@@ -209,6 +215,7 @@ impl<'a> SourcesChange<'a> {
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
+        touched.extend(before.history.services.diff(&now.history.services).map(key));
         self.touched_by_aliases(&mut touched);
         self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);

@@ -91,6 +91,9 @@ pub struct Service {
     pub is_private: bool,
     /// Instances in the local cluster, ready or not, sorted by address.
     pub endpoints: Arc<[Endpoint]>,
+    /// The sorted [keys](Endpoint::instance_key) of the instances that start or stop in routine work. Set only on
+    /// gateways.
+    pub in_transition: Vec<SocketAddr>,
     /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
     /// The traffic policy for requests from the local cluster's clients.
@@ -148,6 +151,7 @@ impl Service {
             export_to: None,
             is_private: false,
             endpoints: Arc::from([]),
+            in_transition: Vec::new(),
             remotes: Vec::new(),
             traffic: TrafficPolicy::shared_default(),
             routes: ServiceRoutes::default(),
@@ -180,6 +184,7 @@ impl Service {
                 ports: self.ports.clone(),
                 contested_ports: self.contested_ports.clone(),
                 steering: self.steering.clone(),
+                in_transition: self.in_transition.clone(),
                 is_terminating: self.is_terminating,
                 has_brownout_failover: self.has_brownout_failover,
                 remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
@@ -245,13 +250,20 @@ impl Service {
         self.federated || !self.remotes.is_empty()
     }
 
+    /// Whether a local endpoint counts towards the capacity: as healthy, or else as lost.
+    #[must_use]
+    pub fn counts_endpoint(&self, endpoint: &Endpoint) -> bool {
+        endpoint.has_healthy_port()
+            || (!endpoint.secondary && self.in_transition.binary_search(&endpoint.instance_key()).is_err())
+    }
+
     /// The capacity of the local instances that match `is_selected`.
     pub(super) fn local_capacity(&self, is_selected: impl Fn(&Endpoint) -> bool) -> Capacity {
         let count = |fits: &dyn Fn(&Endpoint) -> bool| {
             let endpoints = self.endpoints.iter().filter(|endpoint| is_selected(endpoint) && fits(endpoint));
             u32::try_from(endpoints.count()).unwrap_or(u32::MAX)
         };
-        Capacity { ready: count(&|one| one.has_healthy_port()), total: count(&|one| !one.secondary) }
+        Capacity { ready: count(&|one| one.has_healthy_port()), total: count(&|one| self.counts_endpoint(one)) }
     }
 
     /// The identities that answer for the local instances, ready or not.

@@ -159,6 +159,7 @@ impl World {
             catalog: Arc::new(self.catalog.clone()),
             peers: Arc::new(self.peers.clone()),
             health: Arc::new(self.health.clone()),
+            history: Default::default(),
             vip_range: self.vip_range,
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),

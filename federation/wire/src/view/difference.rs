@@ -260,6 +260,7 @@ fn same(a: &Service, b: &Service) -> bool {
         && a.headless == b.headless
         && (Arc::ptr_eq(&a.subsets, &b.subsets) || a.known_subsets() == b.known_subsets())
         && (Arc::ptr_eq(&a.endpoints, &b.endpoints) || a.endpoints == b.endpoints)
+        && a.in_transition == b.in_transition
         && a.remotes.len() == b.remotes.len()
         && a.remotes.iter().zip(&b.remotes).all(same_backend)
 }

@@ -74,7 +74,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         federated: service.federated,
         exported_here: service.exported_here,
         export_to: service.export_to.as_deref().map(export_to::encode),
-        endpoints: service.endpoints.iter().map(endpoint).collect(),
+        endpoints: service.endpoints.iter().map(|one| endpoint(service, one)).collect(),
         remotes: service.remotes.iter().map(remote).collect(),
         traffic: traffic::encode(&service.traffic),
         routes: routes::encode(&service.routes),
@@ -142,7 +142,7 @@ fn port(port: &ServicePort) -> control::Port {
     }
 }
 
-fn endpoint(endpoint: &Endpoint) -> control::Endpoint {
+fn endpoint(service: &Service, endpoint: &Endpoint) -> control::Endpoint {
     control::Endpoint {
         address: endpoint.address.to_string(),
         ports: endpoint.ports.iter().map(|(service, app)| (u32::from(*service), u32::from(*app))).collect(),
@@ -150,7 +150,7 @@ fn endpoint(endpoint: &Endpoint) -> control::Endpoint {
         istio_ports: endpoint.istio_ports.iter().map(|port| u32::from(*port)).collect(),
         workload: endpoint.workload.to_string(),
         ready: endpoint.ready && endpoint.silent.is_empty(),
-        secondary: endpoint.secondary,
+        secondary: !service.counts_endpoint(endpoint),
         place: endpoint.place.as_deref().unwrap_or_default().to_owned(),
         silent: endpoint.silent.iter().filter(|_| endpoint.ready).map(|port| u32::from(*port)).collect(),
     }

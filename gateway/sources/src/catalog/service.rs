@@ -99,6 +99,7 @@ impl ServiceObjects<'_> {
             );
         }
         let dual_stack = instances.dual_stack();
+        let terminating = instances.terminating();
         let hostnames =
             if record.settings.headless { std::mem::take(&mut instances.hostnames) } else { BTreeMap::new() };
         let (mut endpoints, is_terminating) = instances.into_endpoints();
@@ -119,6 +120,7 @@ impl ServiceObjects<'_> {
             exported: self.export.is_some()
                 || exporting.is_some_and(|all| all.exports_service(&record.labels) && !is_kubernetes_api(name)),
             is_terminating,
+            terminating,
             dual_stack,
             cluster_ips: record.cluster_ips.clone(),
             settings: self.settings(record, mismatches),
@@ -261,6 +263,14 @@ impl MergedEndpoints {
     fn dual_stack(&self) -> BTreeMap<IpAddr, IpAddr> {
         let several = self.pods.values().filter_map(|addresses| Some((addresses.first()?, addresses.iter().skip(1))));
         several.flat_map(|(first, others)| others.map(|other| (*other, *first))).collect()
+    }
+
+    /// Returns the addresses of the terminating endpoints.
+    fn terminating(&self) -> BTreeSet<IpAddr> {
+        let all = self.known.values().flatten();
+        let terminating =
+            all.filter(|(_, readiness)| matches!(readiness, EndpointReadiness::Draining | EndpointReadiness::Stopped));
+        terminating.map(|(endpoint, _)| endpoint.address).collect()
     }
 
     /// Returns the endpoints, sorted, and whether draining ones receive the traffic because none is ready (KEP-1669).

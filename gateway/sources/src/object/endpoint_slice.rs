@@ -64,6 +64,8 @@ pub(crate) struct SliceEndpoint {
 /// Whether an endpoint receives traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointReadiness {
+    /// Terminating and no longer serving.
+    Stopped,
     /// Receives no traffic.
     Unready,
     /// Terminating but still serving: receives traffic only if no endpoint is ready (KEP-1669).
@@ -253,6 +255,8 @@ fn readiness(endpoint: &Endpoint) -> EndpointReadiness {
         EndpointReadiness::Ready
     } else if terminating && serving.or(ready).unwrap_or(true) {
         EndpointReadiness::Draining
+    } else if terminating {
+        EndpointReadiness::Stopped
     } else {
         EndpointReadiness::Unready
     }
@@ -354,7 +358,7 @@ mod tests {
             (Some(true), None, None, EndpointReadiness::Ready),
             (Some(false), None, None, EndpointReadiness::Unready),
             (Some(false), Some(true), Some(true), EndpointReadiness::Draining),
-            (Some(false), Some(false), Some(true), EndpointReadiness::Unready),
+            (Some(false), Some(false), Some(true), EndpointReadiness::Stopped),
             (None, None, Some(true), EndpointReadiness::Draining),
             // publishNotReadyAddresses: the controller always reports the endpoint as ready.
             (Some(true), Some(false), Some(true), EndpointReadiness::Ready),

@@ -216,6 +216,7 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         peers,
         targets,
         health,
+        history: Default::default(),
         pod_networks,
         agreement,
         vip_range: None,

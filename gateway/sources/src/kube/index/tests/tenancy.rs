@@ -36,6 +36,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         catalog: catalog.clone(),
         peers: Arc::default(),
         health: Arc::default(),
+        history: Default::default(),
         vip_range: None,
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
