@@ -330,6 +330,7 @@ fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> 
         name: "gw-1".parse().expect("valid"),
         east_west: *address,
         reach: Reach::Up,
+        has_health_stream: true,
         supports_affinity: false,
         can_select_sidecar: false,
         fallbacks: Vec::new(),

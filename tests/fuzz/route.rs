@@ -168,6 +168,7 @@ impl Offer {
                     name,
                     east_west,
                     reach,
+                    has_health_stream: true,
                     supports_affinity: way > 0,
                     can_select_sidecar: found.knows_sidecars,
                     fallbacks: Vec::new(),

@@ -73,6 +73,7 @@ const KEYS: &[AnnotationKey] = &[
     ("share", Annotation, &["ServiceExport"], Parsed),
     ("priority", Annotation, &["ServiceExport"], Parsed),
     ("export-to", Annotation, &["ServiceExport"], Parsed),
+    ("standby-after", Annotation, &["ServiceExport"], Parsed),
     ("cluster-name", Annotation, &["ServiceExport"], Parsed),
     ("sidecar-port", Annotation, INSTANCE_KINDS, Parsed),
     ("service-account", Annotation, INSTANCE_KINDS, Parsed),

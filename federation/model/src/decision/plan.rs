@@ -8,6 +8,7 @@
 mod diagnosis;
 mod lookup;
 mod remote;
+pub mod standby;
 mod steered;
 
 use std::hash::Hash;
@@ -117,6 +118,17 @@ impl UpstreamKey {
         }
     }
 
+    /// Returns a key that is equal for a remote sidecar through every gateway. Other destinations keep their key.
+    #[must_use]
+    pub fn instance(&self) -> Self {
+        match self {
+            Self::Remote(cluster, _, sidecar @ Selection::Sidecar { .. }) => {
+                Self::Remote(cluster.clone(), SocketAddr::from(([0; 4], 0)), sidecar.clone())
+            }
+            Self::Local(_) | Self::Remote(..) => self.clone(),
+        }
+    }
+
     /// Whether it is a single sidecar of another cluster.
     #[must_use]
     pub fn is_remote_sidecar(&self) -> bool {
@@ -154,6 +166,12 @@ impl Upstream {
     #[must_use]
     pub fn cluster(&self) -> Option<&ClusterName> {
         if let Self::Remote { backend, .. } = self { Some(&backend.cluster.name) } else { None }
+    }
+
+    /// Whether calls reach the destination through a session. A local instance without a sidecar has none.
+    #[must_use]
+    pub fn has_session(&self) -> bool {
+        !matches!(self, Self::Local(endpoint) if endpoint.sidecar_port.is_none())
     }
 
     /// Returns the gateway of a destination in another cluster.
@@ -337,9 +355,7 @@ fn candidates(
     probes: Probes,
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<PlanCandidate> {
-    // Only a cluster that exports a service contributes instances to it (KEP-1645), the local cluster included. A
-    // service that no cluster exports is still available within its own cluster.
-    let is_offered = service.exported_here || !service.federated;
+    let is_offered = service.offers_local_instances();
     let local = service
         .endpoints
         .iter()

@@ -100,9 +100,10 @@ impl ConflictKind {
             Self::TrafficDistribution => a.traffic_distribution != b.traffic_distribution,
             Self::Labels => a.labels != b.labels,
             Self::Annotations => {
-                // The brownout failover annotation is never a conflict: one cluster sets it for all exporters.
-                let [a, b] = [a, b]
-                    .map(|one| one.annotations.iter().filter(|(name, _)| *name != ServiceSettings::BROWNOUT_FAILOVER));
+                // These annotations are never a conflict: one cluster sets them for all exporters.
+                let shared = [ServiceSettings::BROWNOUT_FAILOVER, ServiceSettings::STANDBY_AFTER];
+                let [a, b] =
+                    [a, b].map(|one| one.annotations.iter().filter(|(name, _)| !shared.contains(&name.as_str())));
                 a.ne(b)
             }
         }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::Not;
+use std::ops::{Not, RangeInclusive};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -151,6 +152,19 @@ impl ServiceSettings {
     /// The Service annotation that disables brownout failover when set to `false`. It reaches other clusters as an
     /// exported annotation, which the registry of every release stores.
     pub const BROWNOUT_FAILOVER: &str = "isthmus.dev/brownout-failover";
+
+    /// The ServiceExport annotation for the time until a standby opens. It is exported in the same way, in
+    /// milliseconds.
+    pub const STANDBY_AFTER: &str = "isthmus.dev/standby-after";
+    /// Its valid values. One lost SYN takes a second, and a session fails after a minute.
+    pub const STANDBY_AFTER_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+
+    /// The value of the annotation [`Self::STANDBY_AFTER`].
+    #[must_use]
+    pub fn standby_after(&self) -> Option<Duration> {
+        let millis = self.annotations.get(Self::STANDBY_AFTER)?.strip_suffix("ms")?.parse().ok()?;
+        Some(Duration::from_millis(millis)).filter(|after| Self::STANDBY_AFTER_RANGE.contains(after))
+    }
 
     /// Whether the annotation [`Self::BROWNOUT_FAILOVER`] is `false`.
     #[must_use]

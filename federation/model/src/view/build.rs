@@ -159,6 +159,7 @@ impl ViewSources {
                     is_indirect,
                     fallbacks,
                     reach,
+                    has_health_stream: self.peers.get(id).is_some_and(PeerHealth::has_health_stream),
                     supports_affinity,
                     can_select_sidecar,
                 };

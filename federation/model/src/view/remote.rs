@@ -25,6 +25,8 @@ pub struct GatewayEndpoint {
     pub fallbacks: Vec<SocketAddr>,
     /// Whether the local cluster's gateway can reach it.
     pub reach: Reach,
+    /// Whether its health reports arrive directly. Other reports may be outdated: a hub can fall silent unnoticed.
+    pub has_health_stream: bool,
     /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
     pub supports_affinity: bool,
     /// Whether it forwards a session to the specific sidecar that the TLS server name selects.

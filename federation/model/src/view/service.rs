@@ -244,6 +244,12 @@ impl Service {
             || (!self.cluster_ips.addresses.is_empty() && (called == Extent::Cluster || !self.exported_here))
     }
 
+    /// Whether calls may reach the local instances. Only a cluster that exports a service contributes instances to it
+    /// (KEP-1645), but a service that no cluster exports is still available within its own cluster.
+    pub(crate) fn offers_local_instances(&self) -> bool {
+        self.exported_here || !self.federated
+    }
+
     /// Whether calls to it may go to other clusters.
     #[must_use]
     pub fn spans_clusters(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The shares, priorities and evacuations that split a service's calls among clusters. `decision::plan` applies them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
@@ -27,6 +28,8 @@ pub struct Steering {
     /// Whether local instances are preferred regardless of other clusters' shares and priorities. No member can divert
     /// a cluster's calls from its local instances, unless that cluster or an export rule allows it.
     pub prefers_local: bool,
+    /// The longest time that an export states for [`standby_delay`](crate::decision::plan::standby::standby_delay).
+    pub standby_after: Option<Duration>,
     /// The number of the local cluster's gateways. Set only on gateways, for services that fail over.
     pub gateway_count: usize,
     /// The part of all calls that reaches local instances without passing a data plane, in per mille.
@@ -56,7 +59,8 @@ impl Steering {
         let own = offers.get(own).map(|_| others.remove(own).unwrap_or_default());
         // An export rule that covers the service lists every exporter, so their shares and priorities are honoured.
         let prefers_local = own.is_some_and(|own| own.claim.is_none()) && registry.exporters_of(service).is_none();
-        Some(Self { own, others, prefers_local, ..Self::default() })
+        let standby_after = offers.values().filter_map(|offer| offer.export.settings.as_ref()?.standby_after()).max();
+        Some(Self { own, others, prefers_local, standby_after, ..Self::default() })
     }
 
     /// Returns the settings of `cluster`, or of the local cluster for `None`.

@@ -120,6 +120,7 @@ fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireEr
         name: field::name("clusters.gateways.name", &record.name)?,
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,
         reach,
+        has_health_stream: !record.lacks_health_stream,
         supports_affinity: record.keeps_clients,
         can_select_sidecar: record.knows_sidecars,
     })

@@ -40,6 +40,7 @@ fn gateway_endpoint(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gatewa
         is_indirect: gateway.is_indirect,
         fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
+        lacks_health_stream: !gateway.has_health_stream,
         keeps_clients: gateway.supports_affinity,
         knows_sidecars: gateway.can_select_sidecar,
     }

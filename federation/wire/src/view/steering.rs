@@ -1,6 +1,7 @@
 //! Conversion of a service's steering (shares, priorities and evacuations), and of its cluster-specific host names.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use isthmus_model::decision::plan::WHOLE;
 use isthmus_model::name::ServiceName;
@@ -22,7 +23,12 @@ pub(super) fn encode(steering: &Steering) -> control::Steering {
         control::Standing { claim, evacuated: evacuated_permille }
     };
     let others = steering.others.iter().map(|(cluster, other)| (cluster.to_string(), standing(*other)));
-    control::Steering { own: steering.own.map(standing), others: others.collect(), keeps_own: steering.prefers_local }
+    control::Steering {
+        own: steering.own.map(standing),
+        others: others.collect(),
+        keeps_own: steering.prefers_local,
+        standby_after: steering.standby_after.and_then(|after| after.as_millis().try_into().ok()),
+    }
 }
 
 pub(super) fn decode(record: &control::Steering) -> Result<Arc<Steering>, WireError> {
@@ -34,6 +40,7 @@ pub(super) fn decode(record: &control::Steering) -> Result<Arc<Steering>, WireEr
         own: record.own.as_ref().map(decode_standing).transpose()?,
         others: others.collect::<Result<_, WireError>>()?,
         prefers_local: record.keeps_own,
+        standby_after: record.standby_after.map(|millis| Duration::from_millis(millis.into())),
         ..Steering::default()
     }))
 }

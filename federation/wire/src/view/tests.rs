@@ -66,6 +66,7 @@ fn clusters() -> impl Strategy<Value = Clusters> {
         name: "gw".parse().expect("valid"),
         east_west: SocketAddr::from(([127, 0, 0, 1], port)),
         reach,
+        has_health_stream: reach == Reach::Up,
         supports_affinity: reach == Reach::Up,
         can_select_sidecar: reach == Reach::Down,
         fallbacks: Vec::new(),
@@ -215,7 +216,9 @@ fn add_steering(service: &mut Service, shift: u8) {
         )
     };
     let (own, others) = (service.exported_here.then(ClusterSteering::default), steered().map(standing).collect());
-    let steering = Steering { own, others, prefers_local: service.has_session_affinity, ..Steering::default() };
+    let standby_after = service.exported_here.then_some(std::time::Duration::from_millis(1_500));
+    let steering =
+        Steering { own, others, standby_after, prefers_local: service.has_session_affinity, ..Steering::default() };
     service.named_clusters =
         steered().map(|remote| NamedCluster::new(&service.name, remote.cluster.name.clone(), false, None)).collect();
     service.is_private = !service.exported_here && !service.endpoints.is_empty();
@@ -380,6 +383,7 @@ fn one_cluster(reach: Reach) -> Clusters {
         name,
         east_west,
         reach,
+        has_health_stream: true,
         supports_affinity: false,
         can_select_sidecar: false,
         fallbacks: Vec::new(),

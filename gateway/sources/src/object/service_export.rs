@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::FieldError;
+use super::istio::unbounded_duration;
 
 /// The percentage of the service's calls that this cluster should receive.
 pub(super) const SHARE_ANNOTATION: &str = "isthmus.dev/share";
@@ -79,10 +80,13 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
     });
     let export_to = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
-    let steering = ExportRecord { claim, has_cluster_name, export_to, ..ExportRecord::default() };
+    let standby_after = text(ServiceSettings::STANDBY_AFTER).and_then(|text| read_standby_after(&text, warnings));
+    let annotations = standby_after.into_iter().collect();
+    let steering = ExportRecord { annotations, claim, has_cluster_name, export_to, ..ExportRecord::default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
-    let annotations = texts("exportedAnnotations", exported_annotations, warnings);
+    let mut annotations = texts("exportedAnnotations", exported_annotations, warnings);
+    annotations.extend(steering.annotations.clone());
     let settings = ServiceSettings { labels, annotations, ..ServiceSettings::default() };
     if let Err((what, max)) = settings.check_limits() {
         let reason = format!("the exported labels and annotations are not used: {max} {what} are allowed");
@@ -90,6 +94,23 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         return Ok(steering);
     }
     Ok(ExportRecord { labels: settings.labels, annotations: settings.annotations, ..steering })
+}
+
+/// Reads the time until a standby opens, and returns it as an exported annotation. An invalid time is only a warning,
+/// because an error would cost the active site its priority.
+fn read_standby_after(text: &str, warnings: &mut Vec<FieldError>) -> Option<(String, String)> {
+    const FIELD: &str = "standby-after";
+    match unbounded_duration(FIELD, text.trim()) {
+        Ok(after) if ServiceSettings::STANDBY_AFTER_RANGE.contains(&after) => {
+            Some((ServiceSettings::STANDBY_AFTER.to_owned(), format!("{}ms", after.as_millis())))
+        }
+        _ => {
+            let (least, most) = ServiceSettings::STANDBY_AFTER_RANGE.into_inner();
+            let reason = format!("{FIELD}: {text:?} is not used: write a duration from {least:?} to {most:?}");
+            warnings.push(FieldError { path: vec!["standby_after".to_owned()], ..FieldError::about(FIELD, reason) });
+            None
+        }
+    }
 }
 
 /// Parses the `export-to` list of clusters. An invalid entry is skipped with a warning, because an error would keep the
@@ -153,6 +174,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn standby_delay_is_exported_and_an_invalid_one_keeps_the_priority() {
+        for (text, millis) in [("10s", Some(10_000)), (" 1.5s", Some(1_500)), ("10", None), ("0s", None), ("2m", None)]
+        {
+            let annotations = json!({PRIORITY_ANNOTATION: "1", ServiceSettings::STANDBY_AFTER: text});
+            let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
+            let mut warnings = Vec::new();
+            let record =
+                convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut warnings).expect("valid");
+            let settings = ServiceSettings { annotations: record.annotations, ..ServiceSettings::default() };
+            assert_eq!(settings.standby_after().map(|after| after.as_millis()), millis, "{text}");
+            assert_eq!(warnings.is_empty(), millis.is_some(), "{text}");
+            assert_eq!(record.claim, Some(TrafficClaim::Priority(1)));
+        }
+    }
 
     #[test]
     fn valid_share_or_priority_is_parsed_and_invalid_value_is_refused() {

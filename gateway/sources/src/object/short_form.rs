@@ -48,6 +48,8 @@ struct Brief {
     brownout_failover: bool,
     share: Option<Value>,
     priority: Option<Value>,
+    /// The time for which the active site must be unreachable before its standby gets calls.
+    standby_after: Option<Value>,
     /// Whether this cluster's instances also get a cluster-specific DNS name.
     cluster_name: Option<bool>,
     /// The other clusters that may call the instances. An explicit null allows no other cluster.
@@ -82,15 +84,18 @@ pub(crate) fn expand(manifest: &Value) -> Option<Result<Vec<Value>, FieldError>>
 }
 
 impl Brief {
-    fn objects(self) -> Result<Vec<Value>, FieldError> {
+    fn name(&self) -> Result<ServiceName, FieldError> {
         let full = if self.service.contains('/') {
             self.service.clone()
         } else {
             format!("{DEFAULT_NAMESPACE}/{}", self.service)
         };
-        let ServiceName { namespace, name } = full
-            .parse()
-            .map_err(|error| FieldError::about(&self.service, format!("service: {error}; write namespace/name")))?;
+        full.parse()
+            .map_err(|error| FieldError::about(&self.service, format!("service: {error}; write namespace/name")))
+    }
+
+    fn objects(self) -> Result<Vec<Value>, FieldError> {
+        let ServiceName { namespace, name } = self.name()?;
         let named = self.ports.iter().map(|(name, port)| json!({"name": name, "port": port}));
         let ports: Vec<Value> = self.port.iter().map(|port| json!({"port": port})).chain(named).collect();
         if ports.is_empty() || (self.port.is_some() && !self.ports.is_empty()) {
@@ -136,6 +141,7 @@ impl Brief {
         let stated = [
             (SHARE_ANNOTATION, self.share),
             (PRIORITY_ANNOTATION, self.priority),
+            (ServiceSettings::STANDBY_AFTER, self.standby_after),
             (CLUSTER_NAME_ANNOTATION, self.cluster_name.map(Value::from)),
             (EXPORT_TO_ANNOTATION, self.export_to),
         ];
@@ -150,7 +156,7 @@ impl Brief {
         } else if !stated.is_empty() {
             return Err(FieldError::about(
                 "export",
-                "`share`, `priority`, `cluster_name` and `export_to` need an export: remove `export: false`",
+                "`share`, `priority`, `standby_after`, `cluster_name` and `export_to` need an export: remove `export: false`",
             ));
         }
         Ok(objects)

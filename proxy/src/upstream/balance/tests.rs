@@ -45,6 +45,7 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
         name: "gw-1".parse().expect("valid"),
         east_west,
         reach: Reach::Up,
+        has_health_stream: true,
         supports_affinity: false,
         can_select_sidecar: false,
         fallbacks: Vec::new(),

@@ -64,7 +64,7 @@ pub(super) fn priority_levels(
 }
 
 /// Returns a cluster's sort key, lowest first. Clusters that are evacuated by at least `bound` per mille rank last.
-fn cluster_sort_key(cluster_steering: &ClusterSteering, bound: u32) -> (bool, u16) {
+pub(super) fn cluster_sort_key(cluster_steering: &ClusterSteering, bound: u32) -> (bool, u16) {
     (cluster_steering.evacuated_permille >= bound, TrafficClaim::rank(cluster_steering.claim))
 }
 
@@ -75,8 +75,10 @@ impl<'a> SteeredSplit<'a> {
         let mut levels = Vec::new();
         let is_own_first =
             self.prefers_local && self.serving.get(&None).is_some_and(|own| own.evacuated_permille < bound);
+        // The local cluster's overflow goes to no standby, because the cluster still has a healthy instance.
+        let own_key = cluster_sort_key(&ClusterSteering::default(), bound);
         let is_eligible = |(exporter, standing): &(&Exporter<'_>, &ClusterSteering)| {
-            !is_own_first || (exporter.is_some() && standing.evacuated_permille < bound)
+            !is_own_first || (exporter.is_some() && cluster_sort_key(standing, bound) <= own_key)
         };
         let eligible = || self.serving.iter().filter(is_eligible);
         let first = eligible().map(|(_, standing)| cluster_sort_key(standing, bound)).min();
@@ -131,4 +133,4 @@ fn deduct_local_share(levels: &mut [Priority], mut bypassing: u32) {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -58,6 +58,7 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
                 name,
                 east_west,
                 reach: *reach,
+                has_health_stream: true,
                 supports_affinity: false,
                 can_select_sidecar: false,
                 fallbacks: Vec::new(),
@@ -303,7 +304,7 @@ fn weights_divide_a_cluster_among_its_gateways_and_are_never_zero() {
 }
 
 /// Makes the backend's gateways forward to named sidecars: `sidecars` of one variant, and `others` of another.
-fn with_sidecars(backend: RemoteBackend, sidecars: u64, others: u64) -> RemoteBackend {
+pub(super) fn with_sidecars(backend: RemoteBackend, sidecars: u64, others: u64) -> RemoteBackend {
     let mut cluster = RemoteCluster::clone(&backend.cluster);
     cluster.gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     let group = |variant, ids: std::ops::Range<u64>| SidecarGroup { variant, ids: ids.map(SidecarId).collect() };

@@ -8,20 +8,19 @@ use proptest::prelude::*;
 use super::super::tests::{PORT, remote, service};
 use super::super::{LocalityPlan, deciding_rule, plan};
 use super::*;
-use crate::decision::comparison::scope::standby_groups;
 use crate::health::Reach;
 use crate::name::locality::Proximity;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
 use crate::view::{Extent, Service};
 
-const UNSTEERED: ClusterSteering = ClusterSteering { claim: None, evacuated_permille: 0 };
-const ALL_READY: [u8; 4] = [4; 4];
+pub(in crate::decision::plan) const UNSTEERED: ClusterSteering = ClusterSteering { claim: None, evacuated_permille: 0 };
+pub(in crate::decision::plan) const ALL_READY: [u8; 4] = [4; 4];
 
-fn share(percent: u16) -> ClusterSteering {
+pub(in crate::decision::plan) fn share(percent: u16) -> ClusterSteering {
     ClusterSteering { claim: Some(TrafficClaim::Share(10 * percent)), ..UNSTEERED }
 }
 
-fn priority(priority: u8) -> ClusterSteering {
+pub(in crate::decision::plan) fn priority(priority: u8) -> ClusterSteering {
     ClusterSteering { claim: Some(TrafficClaim::Priority(priority)), ..UNSTEERED }
 }
 
@@ -30,7 +29,7 @@ fn evacuated(percent: u32) -> ClusterSteering {
 }
 
 /// Returns a service with four instances in each cluster, of which `ready` are ready.
-fn steered_service(standings: [ClusterSteering; 4], ready: [u8; 4]) -> Service {
+pub(in crate::decision::plan) fn steered_service(standings: [ClusterSteering; 4], ready: [u8; 4]) -> Service {
     let proximities = [Proximity::SameZone, Proximity::SameZone, Proximity::OtherRegion];
     let remotes =
         (1..).zip(proximities).map(|(n, near)| remote(n, near, &[Reach::Up], ready[usize::from(n)].into(), 4));
@@ -58,15 +57,8 @@ fn by_cluster(plan: &LocalityPlan) -> [u32; 4] {
     })
 }
 
-fn shares(service: &Service) -> [u32; 4] {
+pub(in crate::decision::plan) fn shares(service: &Service) -> [u32; 4] {
     by_cluster(&plan(service, PORT, None, |_| true))
-}
-
-#[test]
-fn cluster_is_no_longer_a_standby_after_failover_to_it() {
-    let avoided = |ready| standby_groups(&steered_service([1, 2, 3, 3].map(priority), ready), PORT, None);
-    assert_eq!(avoided(ALL_READY), ["c1", "c2", "c3"].map(|name| name.parse().ok()));
-    assert_eq!(avoided([0, 4, 4, 4]), ["c2", "c3"].map(|name| name.parse().ok()));
 }
 
 #[test]
@@ -100,6 +92,7 @@ fn traffic_split_follows_export_shares_priorities_and_evacuations() {
             [1_000, 0, 0, 0],
         ),
         ("equal priorities", [priority(2), priority(1), UNSTEERED, priority(1)], ALL_READY, [0, 1_000, 0, 0]),
+        ("no overflow to a standby", [UNSTEERED, priority(2), share(0), share(0)], [1, 4, 4, 4], [1_000, 0, 0, 0]),
         ("no grabbing", [UNSTEERED, share(100), UNSTEERED, priority(0)], ALL_READY, [1_000, 0, 0, 0]),
         (
             "the overflow follows the claims",
@@ -152,7 +145,7 @@ fn remote_share_grows_to_offset_calls_that_bypass_the_gateway() {
     assert_eq!(shares(&Arc::new(service).for_extent(Extent::Diverted)), [800, 0, 0, 200], "it gets half of the calls");
 }
 
-fn any_standing() -> impl Strategy<Value = ClusterSteering> {
+pub(in crate::decision::plan) fn any_standing() -> impl Strategy<Value = ClusterSteering> {
     let claim = prop_oneof![(0..=1_000_u16).prop_map(TrafficClaim::Share), (0..4_u8).prop_map(TrafficClaim::Priority)];
     (prop::option::of(claim), prop_oneof![Just(0), 0..=WHOLE])
         .prop_map(|(claim, evacuated_permille)| ClusterSteering { claim, evacuated_permille })
