@@ -11,6 +11,7 @@ mod history;
 mod journal;
 mod orders;
 pub mod prometheus;
+mod standby_calls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +23,16 @@ use first_seen::FirstSeen;
 use history::TrafficHistory;
 pub use history::{Observed, PRESENT, STEP, STEPS};
 use isthmus_api::Event;
+use isthmus_model::decision::plan::standby::SkipNotice;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 use isthmus_model::value::time::UnixMillis;
+use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 pub(crate) use journal::{Journal, Observation};
 pub use orders::{LOG_LASTS_MAX, ObserveOrders, OrderError, Ordered};
 use parking_lot::{Mutex, MutexGuard};
+use standby_calls::StandbyCalls;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -40,12 +44,15 @@ pub const REPORT_INTERVAL_VIEWED: Duration = Duration::from_secs(2);
 const VIEWED_FOR: Duration = Duration::from_secs(15);
 /// How long the first query waits for the reports that it triggers.
 const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
+/// The shortest interval at which the notices of the gateway's own data plane are read. Calls may wait for that.
+const NOTICE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The recent calls that this cluster's data planes report to this gateway. Clones share them.
 #[derive(Clone)]
 pub struct Live {
     history: Arc<Mutex<TrafficHistory>>,
     recent_destinations: Arc<Mutex<RecentDestinations>>,
+    standby_calls: Arc<Mutex<StandbyCalls>>,
     began: Instant,
     /// The time of the last query.
     last_query_at: watch::Sender<Option<Instant>>,
@@ -60,6 +67,7 @@ impl Default for Live {
         Self {
             history: Arc::default(),
             recent_destinations: Arc::default(),
+            standby_calls: Arc::default(),
             began: Instant::now(),
             last_query_at: watch::Sender::default(),
             journal: Arc::default(),
@@ -108,6 +116,28 @@ impl Live {
         }
     }
 
+    /// Records the clusters that a data plane's calls skip. They count as called, so that this gateway watches them. A
+    /// notice counts only if the service has the clusters that it names.
+    pub(crate) fn record_skipped(&self, view: &View, notices: impl IntoIterator<Item = SkipNotice>) {
+        for notice in notices {
+            let Some(service) = view.services.get(&notice.service) else { continue };
+            let standby = notice.failover.iter().flat_map(|(standby, _)| standby);
+            let mut named = notice.skipped.iter().chain(standby);
+            if !named.all(|cluster| service.remotes.iter().any(|remote| remote.cluster.name == *cluster)) {
+                continue;
+            }
+            self.recent_destinations.lock().insert((notice.service.clone(), notice.skipped.clone()));
+            if notice.failover.is_some() && service.steering.is_some() {
+                self.standby_calls.lock().record(notice);
+            }
+        }
+    }
+
+    /// Lists the calls that have gone to standbys since the last listing, or just before it.
+    pub(crate) fn standby_calls(&self) -> Vec<SkipNotice> {
+        self.standby_calls.lock().list()
+    }
+
     /// Returns the destinations that were called within the last `time`, and removes older entries.
     pub(crate) fn called_within(&self, time: Duration) -> Vec<ServiceCluster> {
         self.recent_destinations.lock().called_within(time)
@@ -148,6 +178,16 @@ impl Live {
                 changed = viewed.changed() => if changed.is_err() { return },
                 () = sleep_until(ends.unwrap_or_else(Instant::now)), if ends.is_some() => {}
             }
+        }
+    }
+
+    /// Records the clusters that the gateway's own data plane skips, until dropped.
+    pub(crate) async fn follow_skipped(self, plane: DataPlane) {
+        let notices = &plane.metrics().skip_notices;
+        loop {
+            notices.wait().await;
+            self.record_skipped(&plane.view(), notices.take());
+            sleep(NOTICE_INTERVAL_MIN).await;
         }
     }
 

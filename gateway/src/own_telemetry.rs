@@ -22,6 +22,7 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     let spawn = |work| tasks.spawn(shutdown.clone().run_until_cancelled_owned(work));
     spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
     spawn(Box::pin(state.live.clone().follow(plane.clone())));
+    spawn(Box::pin(state.live.clone().follow_skipped(plane.clone())));
     spawn(Box::pin(state.live.comparisons.clone().run_exchanges(ReporterId::default(), plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
     let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());

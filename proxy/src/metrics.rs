@@ -19,6 +19,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
+use crate::observe::skip_notices::SkipNotices;
 use crate::observe::telemetry::TelemetrySinks;
 use crate::plugins::Plugins;
 
@@ -222,6 +223,8 @@ pub struct Metrics {
     pub telemetry: TelemetrySinks,
     /// The plug-ins, with their own metrics.
     pub plugins: Plugins,
+    /// The clusters that calls skip, for the gateway.
+    pub skip_notices: Arc<SkipNotices>,
     /// Requests and connections for each pair of workloads.
     pub(crate) pairs: Arc<Pairs>,
 }
@@ -263,6 +266,7 @@ impl Metrics {
             passthrough: Counter::default(),
             telemetry,
             plugins: Plugins::default(),
+            skip_notices: Arc::default(),
             pairs,
         };
         let registry = registry.sub_registry_with_prefix("isthmus");

@@ -9,6 +9,7 @@ pub mod examples;
 pub(crate) mod flow;
 pub(crate) mod pairs;
 pub mod peer;
+pub mod skip_notices;
 mod sums;
 pub(crate) mod tap;
 pub mod telemetry;

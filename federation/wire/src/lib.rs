@@ -14,6 +14,7 @@ mod instances;
 pub mod links;
 pub mod quota;
 mod sidecars;
+pub mod skip_notices;
 pub mod telemetry;
 pub mod view;
 

@@ -10,6 +10,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_wire::comparison::{decode_reports, encode_reports};
 use isthmus_wire::observe::{Comparison, DryRun, DryRunResult, Instruction, Report, Taps};
+use isthmus_wire::skip_notices;
 use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_calls, encode_settings};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -107,6 +108,8 @@ async fn serve_stream(
                 }
                 watched.record_state(std::mem::take(&mut report.plugins), report.redirection_lost);
                 record_report(inputs, &watched.identity, &report)?;
+                let skipped = skip_notices::decode(&report.skipped).map_err(|error| Status::invalid_argument(error.to_string()))?;
+                inputs.live.record_skipped(&current, skipped);
                 let pooled = exchange_results(inputs, &current, watched, &report.comparisons)?;
                 if !pooled.is_empty() {
                     outgoing.send(Ok(Instruction { pooled, ..Instruction::default() })).await.map_err(gone)?;

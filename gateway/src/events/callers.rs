@@ -1,5 +1,5 @@
-//! Detects events from this gateway's data planes: unresponsive sidecars, and callers that avoid instances which are
-//! reported as ready.
+//! Detects events from this gateway's data planes: unresponsive sidecars, calls to standbys, and callers that avoid
+//! instances which are reported as ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use isthmus_api::{EventKey, EventKind, Severity};
 use isthmus_model::decision::comparison::MovedTraffic;
 use isthmus_model::decision::plan::cluster_shares;
+use isthmus_model::decision::plan::standby::{SkipNotice, SkipReason, decide_standby};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::view::Service;
 use tokio::time::Instant;
@@ -60,8 +61,24 @@ impl CallerEvents {
                 )]);
             }
         }
+        states.extend(state.live.standby_calls().iter().filter_map(|notice| standby_failover(notice, own)));
         self.last_scan.insert((Instant::now(), states)).1.clone()
     }
+}
+
+/// Returns the event for a data plane's decision to call a standby.
+fn standby_failover(notice: &SkipNotice, own: &ClusterName) -> Option<(EventKey, Observation)> {
+    let (standby, reason) = notice.failover.as_ref()?;
+    let left = notice.skipped.as_ref().unwrap_or(own);
+    let to = standby.as_ref().unwrap_or(own).as_str();
+    let quantifier = if *reason == SkipReason::HangProbe { "single " } else { "" };
+    let cause = match reason {
+        SkipReason::NoInstance => format!("{left} reported no healthy instance"),
+        SkipReason::Failing => format!("the instances in {left} hang or fail every call"),
+        SkipReason::Unreachable => format!("no path reached the instances in {left}"),
+        SkipReason::HangProbe => format!("clients gave up their calls to {left}"),
+    };
+    Some(failover_event(&notice.service, TrafficShift { quantifier, from: own, left, to, cause }))
 }
 
 /// Returns a failover event if most responses came from clusters without a planned share, which means that callers have
@@ -79,8 +96,10 @@ fn unplanned_failover(
         return None;
     }
     let parts = std::iter::once(service).chain(service.subsets.values().map(AsRef::as_ref));
+    // Sidecars before version 0.5.0 do not report their calls to a standby, so these count as unplanned.
+    let planned = |part, port| cluster_shares(&decide_standby(part, port, |_| None).restrict(part), port, own);
     let shares: BTreeMap<_, _> =
-        parts.flat_map(|part| part.ports.iter().flat_map(|port| cluster_shares(part, port.port, own))).collect();
+        parts.flat_map(|part| part.ports.iter().flat_map(move |port| planned(part, port.port))).collect();
     let is_unplanned = |cluster: &&ClusterName| {
         !shares.contains_key(*cluster) && service.remotes.iter().any(|one| one.cluster.name == **cluster)
     };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_api::{EventKey, EventKind, Severity};
+use isthmus_model::decision::plan::standby::decide_standby;
 use isthmus_model::decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
@@ -135,20 +136,21 @@ fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCap
     }
 }
 
-fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
-    let own = &now.config.cluster;
-    let here = (service.exported_here || service.has_failed_over()).then(|| local_capacity(service, own));
-    let remotes = service.remotes.iter().map(|one| ClusterCapacity {
+/// Lists the other clusters' capacities, without those of clusters that are off and may be.
+fn remote_capacities<'a>(now: &GatewaySnapshot, service: &'a Service) -> impl Iterator<Item = ClusterCapacity<'a>> {
+    let all = service.remotes.iter().map(|one| ClusterCapacity {
         cluster: &one.cluster.name,
         capacity: one.capacity,
         port: None,
         is_down: is_down(one),
     });
-    let offers: Vec<_> = here
-        .into_iter()
-        .chain(remotes)
-        .filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
-        .collect();
+    all.filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
+}
+
+fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
+    let own = &now.config.cluster;
+    let here = (service.exported_here || service.has_failed_over()).then(|| local_capacity(service, own));
+    let offers: Vec<_> = here.into_iter().chain(remote_capacities(now, service)).collect();
     offers.iter().find(|offer| offer.spillover_percent() > 0)?;
     if offers.iter().all(|offer| offer.spillover_percent() == 100) {
         let cause = join_truncated(
@@ -162,13 +164,19 @@ fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observati
     }
     let port = here.and_then(|here| here.port).or_else(|| Some(service.offered_ports().next()?.port))?;
     let (shares, usual) = (cluster_shares(service, port, own), cluster_shares(&with_gateways_up(service), port, own));
+    // A standby does not open because gateways count as down. Callers decide that, and report it.
+    let decision = decide_standby(service, port, |_| None);
+    let awaits_callers = shares.keys().any(|cluster| !decision.is_open((cluster != own).then_some(cluster)));
     let standing = |cluster: &ClusterName| {
         service.steering().map(|all| all.for_cluster((cluster != own).then_some(cluster))).unwrap_or_default()
     };
     let state = |offer: &ClusterCapacity<'_>| {
         // An unreachable cluster has its own event. Treat it as down for this service only if local calls went to it;
         // otherwise use its last reported capacity.
-        let offer = ClusterCapacity { is_down: offer.is_down && usual.contains_key(offer.cluster), ..*offer };
+        let offer = ClusterCapacity {
+            is_down: offer.is_down && !awaits_callers && usual.contains_key(offer.cluster),
+            ..*offer
+        };
         let (left, percent, ClusterSteering { claim, evacuated_permille }) =
             (offer.cluster, offer.spillover_percent(), standing(offer.cluster));
         if percent == 0 || evacuated_permille == WHOLE {
@@ -196,6 +204,12 @@ fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observati
             let what = format!("no other cluster was allowed to take the calls from {from}");
             return (percent == 100)
                 .then(|| unavailable_event(service, Some(left), Severity::Bad, what, offer.describe_health()));
+        }
+        let keeps_calls = offers
+            .iter()
+            .all(|other| other.cluster == left || !decision.is_open((other.cluster != own).then_some(other.cluster)));
+        if percent < 100 && keeps_calls {
+            return None;
         }
         let stays = left == own && !service.fails_over && !service.cluster_ips.addresses.is_empty();
         let cause = offer.describe_health() + if stays { "; its local name does not fail over" } else { "" };
@@ -350,6 +364,18 @@ mod tests {
             idle(Some(TrafficClaim::Priority(2)), 0),
             ["the standby us-east could not have taken over: 0 of 2 instances ready"]
         );
+    }
+
+    #[test]
+    fn active_site_that_counts_as_down_or_has_lost_some_instances_is_no_failover() {
+        let beside_standby = |west, reach| {
+            let own = Some(ClusterSteering { claim: Some(TrafficClaim::Priority(2)), evacuated_permille: 0 });
+            let steering = Arc::new(Steering { own, ..Steering::default() });
+            messages_with(2, west, reach, |service| service.steering = Some(steering.clone()))
+        };
+        assert_eq!(beside_standby(4, Reach::Down), [""; 0]);
+        assert_eq!(beside_standby(1, Reach::Up), [""; 0]);
+        assert_eq!(beside_standby(0, Reach::Up), ["calls from us-west went to us-east: 0 of 4 instances ready"]);
     }
 
     #[test]

@@ -22,11 +22,14 @@ pub(super) struct RecentDestinations {
 
 impl RecentDestinations {
     pub(super) fn record(&mut self, edge: &Edge) {
-        let now = *self.last_at.insert(Instant::now());
+        self.last_at = Some(Instant::now());
         let Ok(service) = edge.service.parse() else { return };
-        let destination = (service, edge.cluster.parse().ok());
+        self.insert((service, edge.cluster.parse().ok()));
+    }
+
+    pub(super) fn insert(&mut self, destination: ServiceCluster) {
         if self.destinations.len() < DESTINATIONS_MAX || self.destinations.contains_key(&destination) {
-            self.destinations.insert(destination, now);
+            self.destinations.insert(destination, Instant::now());
         }
     }
 

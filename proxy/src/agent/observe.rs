@@ -9,6 +9,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::comparison::{decode_reports, encode_reports};
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
+use isthmus_wire::skip_notices;
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -110,6 +111,7 @@ async fn send_reports(
             // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = comparisons.wait_for_reports(), if !has_news => has_news = true,
+            () = metrics.skip_notices.wait(), if !has_news => has_news = true,
             // Delay the report after dialing another cluster, because a call is counted only when it ends.
             () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => (has_news, reported) = (true, Instant::now()),
             () = sleep_until(reported + pause) => {
@@ -121,7 +123,8 @@ async fn send_reports(
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
                 let comparisons = encode_reports(&comparisons.take_reports());
                 let redirection_lost = metrics.redirection_lost.get() == 1;
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, ..Report::default() };
+                let skipped = metrics.skip_notices.take().into_iter().map(skip_notices::encode).collect();
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }
