@@ -323,8 +323,10 @@ impl Dial {
             let present = view.borrow().clone();
             self.dial_candidates(&present)
         };
-        let connect =
-            |to, segments| async move { connect_with(to, segments).await.inspect(|_| self.path.record_accepted()) };
+        let connect = |to, segments| async move {
+            let began = Instant::now();
+            connect_with(to, segments).await.inspect(|_| self.path.record_accepted(began.elapsed()))
+        };
         let opened = tokio::select! {
             biased;
             opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress) => opened,

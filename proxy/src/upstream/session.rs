@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::dial::{self, Dial, DialError};
-use super::stall::{PeerStall, Suspicion};
+use super::stall::{PathTimes, PeerStall, Suspicion};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
@@ -295,6 +295,11 @@ impl SessionPool {
     /// Returns the median RTT to `destination`. It is known only while sessions use that network path.
     pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
         self.0.slots.lock().known_path(destination)?.round_trip().median()
+    }
+
+    /// Returns the measurements of the path to `destination`, while a session or a dial uses it.
+    pub(super) fn path_times(&self, destination: &UpstreamKey) -> Option<PathTimes> {
+        Some(self.0.slots.lock().known_path(destination)?.times())
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a

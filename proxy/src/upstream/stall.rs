@@ -71,6 +71,16 @@ struct LivenessState {
     round_trip: RoundTrip,
     /// The duration of the last handshake.
     handshake: Option<Duration>,
+    times: PathTimes,
+}
+
+/// The measurements from which the distance to the instances behind an address follows.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PathTimes {
+    /// The median round trip of the session that was pinged last.
+    pub(super) ping: Option<Duration>,
+    /// The fastest TCP connect, also of a dial that still runs. It may end at a relay.
+    pub(super) fastest_connect: Option<Duration>,
 }
 
 impl PathLiveness {
@@ -121,8 +131,18 @@ impl PathLiveness {
         self.state.lock().handshake = Some(took);
     }
 
-    pub(super) fn record_accepted(&self) {
-        self.state.lock().connected_at = Some(Instant::now());
+    pub(super) fn record_accepted(&self, took: Duration) {
+        let mut state = self.state.lock();
+        state.connected_at = Some(Instant::now());
+        state.times.fastest_connect = state.times.fastest_connect.into_iter().chain([took]).min();
+    }
+
+    pub(super) fn record_pings(&self, measured: RoundTrip) {
+        self.state.lock().times.ping = measured.median();
+    }
+
+    pub(super) fn times(&self) -> PathTimes {
+        self.state.lock().times
     }
 
     pub(super) fn was_reachable_since(&self, since: Instant) -> bool {

@@ -169,8 +169,10 @@ impl Attempt<'_> {
         waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| AttemptError::Refused(Error::bad_request(error)))?;
-        let may_be_repeated = outgoing.retry_safety().may_repeat(Delivery::Unknown);
-        let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
+        // An overdue write is not repeated, but it starts the time after which a standby opens.
+        let is_watched =
+            outgoing.retry_safety().may_repeat(Delivery::Unknown) || destination.service.steering.is_some();
+        let sent = lease.send(request, is_watched.then_some(suspicion)).await;
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));

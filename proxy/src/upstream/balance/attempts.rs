@@ -4,22 +4,24 @@
 //! A request that no upstream received is sent to another; after two failures in a group, it fails over to the next
 //! nearest clusters. A request that was sent is repeated once if that is harmless, or as its route says, within the
 //! retry budget. An overdue attempt continues while other sessions are opened, and a safe request is hedged.
+//! None of that reaches a closed standby: a call without another way waits for the decision (`standby`).
 
 mod choice;
 mod engine;
 mod failure;
+mod standby;
 
 use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
 
+use choice::OpenDestinations;
 pub(crate) use choice::{BalancerContext, Destinations};
 pub use choice::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
 pub use engine::ATTEMPTS_MAX;
 use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryCost};
 pub(crate) use engine::{AttemptPolicy, RetrySafety};
 pub(crate) use failure::{AttemptFailure, Delivery};
-use isthmus_model::decision::comparison::scope::standby_groups;
 use isthmus_model::decision::plan::UpstreamKey;
 use tokio::time::{Instant, sleep_until};
 
@@ -38,7 +40,7 @@ const PROMPT_ROUND_TRIPS: u32 = 3;
 
 /// The attempts of one request or connection.
 pub(crate) struct Attempts<'a> {
-    destinations: Destinations<'a>,
+    destinations: OpenDestinations<'a>,
     call: BalancerContext<'a>,
     body: Option<&'a Replay>,
     engine: Engine<'a>,
@@ -82,7 +84,7 @@ impl<'a> Attempts<'a> {
         let (began, engine) = (Instant::now(), Engine::new(rules));
         destinations.traffic.lock_budget().deposit(rules.budget, began);
         Self {
-            destinations,
+            destinations: OpenDestinations::new(destinations),
             call,
             body,
             engine,
@@ -101,12 +103,17 @@ impl<'a> Attempts<'a> {
         mut start: impl FnMut(Pick, &'s Suspicion) -> F,
     ) -> Option<F::Output> {
         let mut next = match self.command {
-            None => self.destinations.pick_first(&self.call, self.began),
+            None if self.destinations.gate.is_none() => self.destinations.pick_first(&self.call, self.began),
+            None => None,
             Some(command) => Box::pin(self.pick_for_retry(command)).await,
         };
+        if next.is_none() && self.command.is_none() {
+            next = Box::pin(self.pick_after_reports()).await;
+        }
         while let Some(mut pick) = next.take() {
             if !self.call.is_dry_run {
-                pick.include_in_comparison(|| CallKind::from_call(self.destinations.port, self.call.request));
+                pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
+                self.destinations.report_call(pick.key());
             }
             let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
             let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
@@ -115,7 +122,12 @@ impl<'a> Attempts<'a> {
                 tokio::select! {
                     biased;
                     watched = suspicion.watch_attempt(attempt.as_mut(), known) => match watched {
-                        WatchOutcome::Ended(ended) => return Some(ended),
+                        WatchOutcome::Ended(ended) => {
+                            if ended.1.is_ok() {
+                                self.destinations.record_answer(&to);
+                            }
+                            return Some(ended);
+                        }
                         WatchOutcome::Changed(suspected) => known = suspected,
                     },
                     Some(ended) = hedged.wait_for_earlier_response() => return Some(ended),
@@ -129,8 +141,22 @@ impl<'a> Attempts<'a> {
         Some(hedged.earlier.take()?.await)
     }
 
+    /// Picks the first destination once the reports on which the call would skip clusters are current.
+    async fn pick_after_reports(&mut self) -> Option<Pick> {
+        if self.destinations.gate.is_none() {
+            self.destinations.doubt_empty_clusters();
+        }
+        if !self.destinations.wait_for_reports(self.engine.rules.deadline).await {
+            self.engine.failure = Some(Box::new(AttemptFailure::report_overdue()));
+            return None;
+        }
+        self.began = Instant::now();
+        self.engine.holds_until = self.destinations.standby_wait_max().map(|wait| self.began + wait);
+        self.destinations.pick_first(&self.call, self.began)
+    }
+
     fn step(&mut self, event: AttemptEvent) -> AttemptCommand {
-        let Destinations { balancer, traffic, service, port, .. } = self.destinations;
+        let Destinations { balancer, traffic, service, port, .. } = self.destinations.all;
         let (policy, now) = (service.traffic_policy(port), Instant::now());
         let payload = match self.body {
             None | Some(Replay::Whole(..)) => Payload::Whole,
@@ -155,6 +181,10 @@ impl<'a> Attempts<'a> {
     /// Executes the engine's commands after a failure, and returns the next destination.
     async fn pick_for_retry(&mut self, mut command: AttemptCommand) -> Option<Pick> {
         loop {
+            if let AttemptCommand::Hold(until) = command {
+                sleep_until(until).await;
+                return self.pick_after_hold();
+            }
             let (AttemptCommand::Send(backoff) | AttemptCommand::Revisit(backoff)) = command else { return None };
             if let Some(until) = backoff {
                 sleep_until(until).await;
@@ -170,15 +200,31 @@ impl<'a> Attempts<'a> {
         }
     }
 
+    /// Begins the next round of attempts. It is the last one if no further standby can open.
+    fn pick_after_hold(&mut self) -> Option<Pick> {
+        self.began = Instant::now();
+        if self.destinations.standby_wait_max().is_none() {
+            self.engine.holds_until = None;
+        }
+        self.destinations.pick_untried(&self.tried).or_else(|| {
+            self.tried = TriedDestinations::default();
+            self.destinations.pick_untried(&self.tried)
+        })
+    }
+
     /// Executes the engine's commands while the attempt at `to` is overdue. Returns the destination to switch or hedge
     /// to, and never resolves if there is none.
     async fn pick_while_overdue(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
+        // A dial inherits the stall of its path, which another service may have had for long.
+        self.destinations.record_overdue(to, stall.since.max(self.began));
         let (mut way, grave_at) = (None, stall.severe_at);
         let found = loop {
             match (self.step(AttemptEvent::Overdue { grave_at, is_sent, has_alternative: way.is_some() }), way.take()) {
-                (AttemptCommand::FindAlternative, _) => {
-                    way = Some(self.destinations.find_responsive(&self.tried, to, stall.since).await)
-                }
+                (AttemptCommand::FindAlternative, _) => tokio::select! {
+                    biased;
+                    () = self.destinations.wait_for_change(to) => {}
+                    found = self.destinations.find_responsive(&self.tried, to, stall.since) => way = Some(found),
+                },
                 (AttemptCommand::Switch | AttemptCommand::Hedge, Some(found)) => break found,
                 (AttemptCommand::Wait(Some(until)), _) => sleep_until(until).await,
                 _ => pending().await,
@@ -186,7 +232,7 @@ impl<'a> Attempts<'a> {
         };
         if let Some(left) = self.destinations.pick_by_key(to).filter(|_| found.key() != to) {
             if stall.is_severe() {
-                let is_instance = self.destinations.sessions.has_answered_since(to, stall.since);
+                let is_instance = self.destinations.all.sessions.has_answered_since(to, stall.since);
                 self.record_ending(
                     &left,
                     if is_instance { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed },
@@ -215,32 +261,25 @@ impl<'a> Attempts<'a> {
     /// Records an attempt that got no response.
     pub(crate) fn record_failure(&mut self, pick: &Pick, failure: AttemptFailure) {
         let AttemptFailure { delivery, ending, ref reason, .. } = failure;
-        tracing::debug!(service = %self.destinations.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
-        self.record_ending(pick, ending);
+        tracing::debug!(service = %self.destinations.all.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
+        // A timeout before the request was sent must not count as an error of the instance, which would open a standby.
+        let is_excused =
+            self.destinations.gate.is_some() && ending == AttemptOutcome::TimedOut && !delivery.may_be_delivered();
+        self.record_ending(pick, if is_excused { AttemptOutcome::Unconfirmed } else { ending });
+        self.destinations.record_failure(pick, &failure);
         self.tried.unresponsive.extend((ending == AttemptOutcome::ConnectFailed).then(|| pick.key().path()));
-        let round_trip = self.destinations.sessions.round_trip(pick.key()).unwrap_or_default();
+        let round_trip = self.destinations.all.sessions.round_trip(pick.key()).unwrap_or_default();
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = self.engine.rules.retry.is_some()
             || Instant::now() - self.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
         self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
-        if is_prompt && (delivery == Delivery::Ended || (ending == AttemptOutcome::TimedOut && !pick.may_be_hung())) {
-            self.avoid_standbys(pick);
-        }
         self.step(AttemptEvent::Failed(Box::new(failure)));
     }
 
     /// Records a response that the route's retry policy marks as retriable. Returns whether another attempt may follow.
     pub(crate) fn record_retriable_response(&mut self, pick: &Pick) -> bool {
         self.tried.record_failed(pick, true);
-        self.avoid_standbys(pick);
         self.step(AttemptEvent::RetriableResponse) != AttemptCommand::Fail
-    }
-
-    /// Excludes standby clusters from the next attempt, because the cluster of `alive` failed this call but is still
-    /// up.
-    fn avoid_standbys(&mut self, alive: &Pick) {
-        self.tried.standbys =
-            standby_groups(&self.destinations.current_service(), self.destinations.port, alive.key().cluster());
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.

@@ -256,6 +256,10 @@ impl UpstreamState {
         !self.is_usable(now) && self.record.lock().is_ejected_for_errors()
     }
 
+    pub(super) fn is_out_for_its_answers(&self, errors_count: bool, now: Instant) -> bool {
+        self.is_marked() && self.record.lock().is_out_for_its_answers(errors_count, now)
+    }
+
     pub(super) fn is_on_trial(&self) -> bool {
         self.is_marked() && self.record.lock().is_on_trial()
     }

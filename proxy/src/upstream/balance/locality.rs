@@ -3,6 +3,7 @@
 mod ejection;
 mod pick;
 mod plan_cache;
+pub(super) mod standby;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -12,7 +13,6 @@ use std::time::Duration;
 
 use ejection::EjectionLimit;
 use http::uri::Authority;
-use http::{Method, Uri};
 use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
@@ -22,6 +22,7 @@ use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};
 pub use pick::Pick;
 use plan_cache::{CachedPlan, PlanKey};
+use standby::GateState;
 use tokio::time::Instant;
 
 use super::Balancer;
@@ -54,6 +55,8 @@ pub struct PortBalancer {
     /// The comparison of clusters for each port, kept for as long as a plan uses it.
     comparisons: Mutex<BTreeMap<u16, Weak<SharedComparison>>>,
     reported: Arc<Comparisons>,
+    /// The state of each port whose calls may skip a cluster only by a decision.
+    gates: Mutex<BTreeMap<u16, Arc<Mutex<GateState>>>>,
     /// The latest version of the service, and when it was received.
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
@@ -75,6 +78,7 @@ impl PortBalancer {
             metrics: balancer.metrics.clone(),
             reported: balancer.comparisons.clone(),
             comparisons: Mutex::default(),
+            gates: Mutex::default(),
             permits: Permits::default(),
             targets: Mutex::default(),
             plans: Mutex::default(),
@@ -167,26 +171,25 @@ impl PortBalancer {
         (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
-    /// If the destination of `pick` is suspected of hanging and a probe is due, returns another destination that gets
-    /// this call as the probe.
+    /// Returns another destination than that of `pick`, which is suspected of hanging, to get this call as the probe.
     pub(super) fn pick_probe(
         self: &Arc<Self>,
         service: &Arc<Service>,
-        (port, request): (u16, Option<(&Method, &Uri)>),
+        port: u16,
+        kind: CallKind,
         pick: &Pick,
-        random: impl FnOnce() -> u64,
+        random: u64,
         now: Instant,
     ) -> Option<Pick> {
-        let kind = || CallKind::from_call(port, request);
-        let suspect = Some(pick.target()).filter(|one| one.has_abandoned_calls(|its| its.wants_probe(kind(), now)))?;
-        let (planned, random) = (self.current_plan(service, port, now), random());
+        let suspect = pick.target();
+        let planned = self.current_plan(service, port, now);
         let is_silent = |one: &Candidate| one.target.has_abandoned_calls(|its: &AbandonedCalls| its.is_recent(now));
         let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
         let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
             let chosen = candidates.pick_of_two(random, &planned.policy.warmup, now, fits)?;
             Some(planned.new_pick(self, level.proximity, &candidates.members[chosen], now))
         })?;
-        suspect.update_record(|record| record.abandoned_calls().map(|silence| silence.begin_probe(kind(), now)));
+        suspect.update_record(|record| record.abandoned_calls().map(|silence| silence.begin_probe(kind, now)));
         probe.suspect = Some(suspect.clone());
         Some(probe)
     }

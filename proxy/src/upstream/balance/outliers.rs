@@ -29,6 +29,8 @@ use super::hangs::{AbandonedCalls, CallKind};
 const HUNG_EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
 pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an ejection is evidence after its end, while a trial is due or under way.
+const EJECTION_EVIDENCE_TTL: Duration = Duration::from_secs(30);
 
 /// The kind of a request's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +88,7 @@ pub struct OutlierRecord {
     /// Whether the last ejection for failures was caused by an error or a reset, rather than by a failure to connect.
     is_ejected_for_errors: bool,
     ejections: u32,
+    last_ejection_end: Option<Instant>,
     abandoned_calls: Option<AbandonedCalls>,
     /// The latency of the probe at another destination. Set only if this destination was ejected for hanging.
     probe_latency: Option<Duration>,
@@ -101,6 +104,21 @@ impl OutlierRecord {
     /// Whether an ejection is for errors, and not because the destination hangs or cannot be reached.
     pub(super) fn is_ejected_for_errors(&self) -> bool {
         self.is_ejected_for_errors && self.probe_latency.is_none()
+    }
+
+    /// Whether the destination was lately ejected because it hangs or, if `errors_count`, for errors, and has not
+    /// passed its trial.
+    pub(super) fn is_out_for_its_answers(&self, errors_count: bool, now: Instant) -> bool {
+        matches!(self.state, OutlierState::Ejected { .. } | OutlierState::Trial { .. })
+            && self.last_ejection_end.is_some_and(|end| now < end + EJECTION_EVIDENCE_TTL)
+            && (self.probe_latency.is_some() || (errors_count && self.is_ejected_for_errors))
+    }
+
+    /// Readmits the destination, unless it was ejected for errors or for hanging.
+    pub(super) fn forget_connect_failures(&mut self) {
+        if !self.is_ejected_for_errors && self.probe_latency.is_none() {
+            *self = Self::default();
+        }
     }
 
     /// When the ejection ends.
@@ -257,6 +275,7 @@ impl OutlierRecord {
         self.ejections = self.ejections.saturating_add(1);
         (self.failures, self.gateway_errors) = (0, 0);
         self.state = OutlierState::Ejected { until: now + ejected_for };
+        self.last_ejection_end = Some(now + ejected_for);
         ejected_for
     }
 

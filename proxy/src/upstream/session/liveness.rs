@@ -176,6 +176,7 @@ impl SessionLiveness {
             self.record_answer(sent);
             measured.record(round_trip);
             let path = self.state.lock().path.clone();
+            path.record_pings(measured);
             self.state.lock().hedge_delay = path.hedge_delay(measured);
             let due = async {
                 tokio::select! {

@@ -2,7 +2,7 @@
 //! precedence.
 
 use super::Group;
-use crate::decision::plan::{LocalityPlan, Priority, Upstream, plan, uses_export_steering};
+use crate::decision::plan::{LocalityPlan, Priority, Upstream, uses_export_steering};
 use crate::name::ClusterName;
 use crate::service::TrafficClaim;
 use crate::view::{ClusterSteering, Service};
@@ -32,10 +32,10 @@ fn traffic_claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficC
         .filter_map(|standing| standing.claim)
 }
 
-/// Whether any cluster exports the service with a failover priority that applies to `port`.
+/// Whether any cluster exports the service with a failover priority, or a share of 0, that applies to `port`.
 #[must_use]
 pub fn has_priorities(service: &Service, port: u16) -> bool {
-    traffic_claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_)))
+    traffic_claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_) | TrafficClaim::Share(0)))
 }
 
 fn cluster_steering(service: &Service, cluster: Option<&ClusterName>) -> ClusterSteering {
@@ -44,18 +44,6 @@ fn cluster_steering(service: &Service, cluster: Option<&ClusterName>) -> Cluster
 
 fn cluster_rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
     TrafficClaim::rank(cluster_steering(service, cluster).claim.filter(|_| uses_export_steering(service, port)))
-}
-
-/// Returns the clusters that have a lower priority than `active` and currently receive no traffic.
-#[must_use]
-pub fn standby_groups(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
-    if !has_priorities(service, port) {
-        return Vec::new();
-    }
-    let plan = plan(service, port, None, |_| true);
-    let all = service.remotes.iter().map(|remote| Some(&remote.cluster.name)).chain([None]);
-    let behind = all.filter(|cluster| cluster_rank(service, port, *cluster) > cluster_rank(service, port, active));
-    behind.filter(|cluster| serving_clusters(&plan).all(|other| other != *cluster)).map(Option::<&_>::cloned).collect()
 }
 
 fn level_clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {

@@ -11,14 +11,15 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::{Method, Uri};
-use isthmus_model::decision::comparison::Group;
-use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{PathKey, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::view::{Service, Site};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::{ATTEMPTS_MAX, AttemptFailure};
+use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::locality::standby::StandbyGate;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{SessionPool, SessionReadiness, SessionTarget};
 use crate::upstream::stall::{Suspicion, WatchOutcome};
@@ -37,8 +38,6 @@ pub struct TriedDestinations {
     destinations: Vec<TriedDestination>,
     /// The addresses that did not respond, with one entry per failed attempt.
     pub(super) unresponsive: Vec<PathKey>,
-    /// The clusters that the next attempt leaves out.
-    pub(super) standbys: Vec<Group>,
     /// Destinations that have not failed, but are being tried already.
     racing: Vec<(UpstreamKey, Proximity)>,
 }
@@ -54,7 +53,6 @@ struct TriedDestination {
 impl TriedDestinations {
     /// Records a failed destination. One that failed `failed_promptly` may be retried.
     pub fn record_failed(&mut self, pick: &Pick, failed_promptly: bool) {
-        self.standbys.clear();
         self.destinations.push(TriedDestination {
             key: pick.key().clone(),
             proximity: pick.proximity,
@@ -71,7 +69,7 @@ impl TriedDestinations {
         };
         let fewest: usize = self.destinations.iter().filter_map(prompt_failures).min()?;
         let others = self.destinations.iter().filter(|tried| prompt_failures(tried) != Some(fewest));
-        Some(Self { destinations: others.cloned().collect(), standbys: self.standbys.clone(), ..Self::default() })
+        Some(Self { destinations: others.cloned().collect(), ..Self::default() })
     }
 
     /// Whether a destination has failed this request. After [`TRIES_PER_GATEWAY`] attempts at an unresponsive gateway,
@@ -79,7 +77,6 @@ impl TriedDestinations {
     #[must_use]
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
-            || self.is_standby(key)
             || self.racing.iter().any(|(racing, _)| racing == key)
             || self.unresponsive.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
     }
@@ -87,14 +84,7 @@ impl TriedDestinations {
     /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
     pub(crate) fn may_repeat(&self, key: &UpstreamKey) -> bool {
         let tries = self.destinations.iter().filter(|tried| tried.key == *key).count();
-        matches!(key, UpstreamKey::Remote(..))
-            && !key.is_remote_sidecar()
-            && tries < TRIES_PER_GATEWAY
-            && !self.is_standby(key)
-    }
-
-    fn is_standby(&self, key: &UpstreamKey) -> bool {
-        self.standbys.iter().any(|standby| standby.as_ref() == key.cluster())
+        matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
     }
 
     /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
@@ -117,6 +107,13 @@ pub(crate) struct Destinations<'a> {
     pub(crate) port: u16,
 }
 
+/// The destinations that one call may use: all but those of closed standbys.
+pub(super) struct OpenDestinations<'a> {
+    pub(super) all: Destinations<'a>,
+    /// Set if the call may skip a cluster only by a decision.
+    pub(super) gate: Option<StandbyGate>,
+}
+
 /// The properties of a call that choose its first destination.
 #[derive(Default)]
 pub(crate) struct BalancerContext<'a> {
@@ -133,8 +130,16 @@ pub(crate) struct BalancerContext<'a> {
 }
 
 impl Destinations<'_> {
+    pub(super) fn current_service(&self) -> Arc<Service> {
+        (self.refresh)().unwrap_or_else(|| self.service.clone())
+    }
+}
+
+impl OpenDestinations<'_> {
     pub(super) fn pick_first(&self, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
-        let Self { balancer, traffic, service, port, .. } = *self;
+        let Destinations { balancer, traffic, port, .. } = self.all;
+        let restricted = self.gate.as_ref().map(|_| self.current_service());
+        let service = restricted.as_ref().unwrap_or(self.all.service);
         if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_by_key(service, port, key, now)) {
             return Some(preferred);
         }
@@ -146,12 +151,23 @@ impl Destinations<'_> {
             None => None,
         };
         let pick = kept.or_else(|| self.pick_from(service, &TriedDestinations::default(), now))?;
-        let probe = || traffic.pick_probe(service, (port, call.request), &pick, || balancer.random(), now);
-        Some((!call.is_dry_run).then(probe).flatten().unwrap_or(pick))
+        let kind = || CallKind::from_call(port, call.request);
+        if call.is_dry_run || !pick.wants_probe(kind, now) {
+            return Some(pick);
+        }
+        let probe_in =
+            |service: &Arc<Service>| traffic.pick_probe(service, port, kind(), &pick, balancer.random(), now);
+        let probe = probe_in(service).or_else(|| {
+            let gate = self.gate.as_ref()?;
+            let wider = gate.open_for_hang_probe(&self.all.current_service());
+            probe_in(&wider.service).inspect(|probe| gate.report_call(&wider, probe.key()))
+        });
+        Some(probe.unwrap_or(pick))
     }
 
+    /// Returns the current service, without its closed clusters.
     pub(super) fn current_service(&self) -> Arc<Service> {
-        (self.refresh)().unwrap_or_else(|| self.service.clone())
+        self.open_clusters().map_or_else(|| self.all.current_service(), |open| open.service.clone())
     }
 
     pub(super) fn pick_untried(&self, tried: &TriedDestinations) -> Option<Pick> {
@@ -159,12 +175,12 @@ impl Destinations<'_> {
     }
 
     pub(super) fn pick_by_key(&self, key: &UpstreamKey) -> Option<Pick> {
-        self.traffic.pick_by_key(&self.current_service(), self.port, key, Instant::now())
+        self.all.traffic.pick_by_key(&self.current_service(), self.all.port, key, Instant::now())
     }
 
     /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
     fn pick_from(&self, service: &Arc<Service>, tried: &TriedDestinations, now: Instant) -> Option<Pick> {
-        let Self { balancer, traffic, sessions, port, .. } = *self;
+        let Destinations { balancer, traffic, sessions, port, .. } = self.all;
         let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
         let readiness = pick
             .key()
@@ -195,9 +211,10 @@ impl Destinations<'_> {
         suspect: &UpstreamKey,
         since: Instant,
     ) -> Pick {
-        let (wants_next, Self { sessions, site, service, .. }) = (&Notify::new(), self);
+        let Destinations { sessions, site, service, .. } = self.all;
+        let wants_next = &Notify::new();
         let probe = |pick: Pick, shares_path: bool| async move {
-            if matches!(&*pick.destination, Upstream::Local(endpoint) if endpoint.sidecar_port.is_none()) {
+            if !pick.destination.has_session() {
                 return Some(pick);
             }
             // Wait for the running dial to the same address: if it accepts no connection, a second dial is useless.
@@ -244,11 +261,12 @@ impl Destinations<'_> {
     /// Picks a destination that is not in `avoided`. Probed addresses that have not responded after `since` are the
     /// last resort.
     fn pick_other(&self, avoided: &TriedDestinations, since: Instant) -> Option<Pick> {
+        let Destinations { balancer, traffic, sessions, port, .. } = self.all;
         let (service, mut elsewhere) = (self.current_service(), avoided.clone());
-        let silent = avoided.racing.iter().filter(|(key, _)| !self.sessions.has_answered_since(key, since));
+        let silent = avoided.racing.iter().filter(|(key, _)| !sessions.has_answered_since(key, since));
         elsewhere.unresponsive.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [&elsewhere, avoided].into_iter().find_map(|avoided| {
-            let pick = self.traffic.pick(&service, self.port, avoided, self.balancer.random(), Instant::now())?;
+            let pick = traffic.pick(&service, port, avoided, balancer.random(), Instant::now())?;
             (!avoided.contains(pick.key())).then_some(pick)
         })
     }

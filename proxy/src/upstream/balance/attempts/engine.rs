@@ -23,6 +23,8 @@ const REVISITS_MAX: u32 = 2;
 const UPLOAD_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 /// The delay before a hedge is tried again after the retry budget or the circuit breaker refused it.
 const HEDGE_RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// The pause between the rounds of attempts of a call that waits for the decision about a standby.
+const HOLD_PAUSE: Duration = Duration::from_millis(250);
 
 /// How safe it is to send a call twice (RFC 9110 §9.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +92,8 @@ pub(super) enum AttemptCommand {
     Send(Option<Instant>),
     /// Back off until this time, then retry a destination whose earlier attempt failed quickly.
     Revisit(Option<Instant>),
+    /// Wait until this time, then begin a new round of attempts: the active site may be back, or its standby open.
+    Hold(Instant),
     /// Open sessions to alternative destinations, and raise `Overdue` again when one of them responds.
     FindAlternative,
     /// Cancel the attempt, and send to the alternative destination.
@@ -125,6 +129,8 @@ pub(super) struct Engine<'a> {
     /// The failure reported to the client: the first one whose request may have reached an application, or else the
     /// last one.
     pub(super) failure: Option<Box<AttemptFailure>>,
+    /// Set while a standby is closed. Until this time, a call that reaches no instance is held instead of failed.
+    pub(super) holds_until: Option<Instant>,
     attempts: u32,
     pub(super) revisits: u32,
     /// The number of retries and hedges after the request may have reached an application.
@@ -135,7 +141,15 @@ pub(super) struct Engine<'a> {
 
 impl<'a> Engine<'a> {
     pub(super) fn new(rules: AttemptPolicy<'a>) -> Self {
-        Self { rules, failure: None, attempts: 1, revisits: 0, redeliveries: 0, is_retry_charged: false }
+        Self {
+            rules,
+            failure: None,
+            holds_until: None,
+            attempts: 1,
+            revisits: 0,
+            redeliveries: 0,
+            is_retry_charged: false,
+        }
     }
 
     pub(super) fn step(&mut self, event: AttemptEvent, mut inputs: EngineInputs<'_>) -> AttemptCommand {
@@ -149,8 +163,11 @@ impl<'a> Engine<'a> {
                 self.failure = None;
                 self.retry_delivered(&mut inputs)
             }
+            AttemptEvent::AllTried { has_prompt_failure: true } if self.is_retry_charged => {
+                AttemptCommand::Revisit(None)
+            }
+            AttemptEvent::AllTried { .. } if let Some(hold) = self.hold(&inputs) => hold,
             AttemptEvent::AllTried { has_prompt_failure: false } => AttemptCommand::Fail,
-            AttemptEvent::AllTried { .. } if self.is_retry_charged => AttemptCommand::Revisit(None),
             AttemptEvent::AllTried { .. } => self
                 .backoff(self.attempts - 1, RetryCost::SpareRetry, &mut inputs)
                 .map_or(AttemptCommand::Fail, |at| AttemptCommand::Revisit(Some(at))),
@@ -164,7 +181,14 @@ impl<'a> Engine<'a> {
             }
             AttemptCommand::Switch | AttemptCommand::Hedge => self.attempts += 1,
             AttemptCommand::Revisit(_) => self.revisits += 1,
-            AttemptCommand::Fail => self.attempts = ATTEMPTS_MAX,
+            AttemptCommand::Hold(_) => {
+                self.attempts = 1;
+                self.revisits = 0;
+            }
+            AttemptCommand::Fail => {
+                self.attempts = ATTEMPTS_MAX;
+                self.holds_until = None;
+            }
             AttemptCommand::FindAlternative | AttemptCommand::Wait(_) => {}
         }
         command
@@ -182,15 +206,28 @@ impl<'a> Engine<'a> {
             && inputs.payload != Payload::NotReplayable
     }
 
+    /// Returns the command to wait for a standby, if the call may. The retry budget is not charged, because the
+    /// attempts reach no application.
+    fn hold(&self, inputs: &EngineInputs<'_>) -> Option<AttemptCommand> {
+        let until = inputs.now + HOLD_PAUSE;
+        let has_time = until < self.holds_until? && self.rules.deadline.is_none_or(|deadline| until < deadline);
+        (has_time && inputs.payload != Payload::NotReplayable).then_some(AttemptCommand::Hold(until))
+    }
+
     fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
         let AttemptPolicy { safety, retry, .. } = self.rules;
         // A route that configures `retry` accepts the risk that the first attempt may still arrive.
         let is_wanted =
             |retry: &Retry| safety == RetrySafety::Idempotent || retry.codes.contains(&failure.status.as_u16());
+        // A busy site is up, so its standby stays closed, and waiting calls would add to its load.
+        if failure.delivery == Delivery::NoCapacity {
+            self.holds_until = None;
+        }
         match failure.delivery {
             Delivery::NotDelivered | Delivery::NoCapacity if self.may_attempt_again(inputs) => {
                 AttemptCommand::Send(None)
             }
+            Delivery::NotDelivered | Delivery::TimedOut => self.hold(inputs).unwrap_or(AttemptCommand::Fail),
             seen @ (Delivery::Ended | Delivery::Unknown) if safety.may_repeat(seen) || retry.is_some_and(is_wanted) => {
                 self.retry_delivered(inputs)
             }
@@ -272,6 +309,13 @@ mod tests {
         POST                 | closed refused                               | fail fail
         POST                 | reset                                        | fail
         POST                 | waiting waiting+way silent+way               | find switch wait
+        POST standby         | refused prompt refused slow no-session       | send hold@250 send hold@250 hold@250
+        POST standby         | busy slow                                    | send fail
+        POST standby         | reset refused                                | fail fail
+        POST standby lost    | refused                                      | fail
+        POST standby grave   | no-session                                   | fail
+        GET standby deadline | no-session                                   | fail
+        GET standby          | reset slow reset                             | send@24$ hold@250 fail
         PUT                  | closed closed                                | send@24$ fail
         PUT                  | reset                                        | fail
         PUT                  | timeout                                      | fail
@@ -330,6 +374,7 @@ mod tests {
         let payloads = [("streamed", Payload::Streamed(1_000)), ("lost", Payload::NotReplayable)];
         let payload = payloads.into_iter().find(|(word, _)| has(word)).map_or(Payload::Whole, |(_, payload)| payload);
         let mut engine = Engine::new(AttemptPolicy { safety, retry: retry.as_ref(), budget: &budget, deadline });
+        engine.holds_until = has("standby").then_some(grave_at);
         let commands = events.split(' ').map(|name| {
             let mut paid = "";
             let try_charge = &mut |cost| {
@@ -339,6 +384,7 @@ mod tests {
                 match engine.step(event(name, grave_at), EngineInputs { now, random: 0xFFFF, payload, try_charge }) {
                     AttemptCommand::Send(at) => ("send", at),
                     AttemptCommand::Revisit(at) => ("revisit", at),
+                    AttemptCommand::Hold(at) => ("hold", Some(at)),
                     AttemptCommand::Wait(at) => ("wait", at),
                     AttemptCommand::FindAlternative => ("find", None),
                     AttemptCommand::Switch => ("switch", None),

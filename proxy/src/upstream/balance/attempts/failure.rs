@@ -56,6 +56,14 @@ impl AttemptFailure {
         }
     }
 
+    /// The failure of a call whose timeout ends while it waits for a cluster's health report.
+    pub(super) fn report_overdue() -> Self {
+        Self::not_delivered(
+            Cause::Connection,
+            "a cluster that had no healthy instance has not sent a current report yet",
+        )
+    }
+
     pub(crate) fn no_capacity(reason: impl ToString) -> Self {
         Self {
             delivery: Delivery::NoCapacity,

@@ -23,7 +23,7 @@ use crate::upstream::balance::outliers::{FailureKind, OutlierRecord};
 /// The number of consecutive errors that mark a destination as dead: too many to occur by chance if a third of its
 /// calls succeed. The threshold for resets and timeouts is lower, because each may take long.
 const DEAD_ERROR_THRESHOLD: u64 = 20;
-const DEAD_RESET_THRESHOLD: u64 = 6;
+pub(super) const DEAD_RESET_THRESHOLD: u64 = 6;
 /// A response that lasts longer than this many seconds is treated as a stream, for which ending with an error is
 /// normal.
 const STREAM_SECS_MIN: f64 = 5.0;
@@ -250,9 +250,9 @@ impl Pick {
         self.gateway.as_ref().filter(|_| failure == FailureKind::Address).unwrap_or(self.target())
     }
 
-    /// Whether the destination's last call was unsuccessful, and it has had no recent success.
-    pub(in crate::upstream::balance) fn may_be_hung(&self) -> bool {
-        self.target().is_failing_all_calls(1, Instant::now())
+    /// Whether the destination is suspected of hanging, and a call of this kind should go elsewhere as a probe.
+    pub(in crate::upstream::balance) fn wants_probe(&self, kind: impl FnOnce() -> CallKind, now: Instant) -> bool {
+        self.target().has_abandoned_calls(|calls| calls.wants_probe(kind(), now))
     }
 
     /// Whether the target that `failure` is blamed on is on trial after an ejection.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use isthmus_model::decision::comparison::{Group, scope};
 use isthmus_model::decision::failback::{FailbackShares, limit_failback};
+use isthmus_model::decision::plan::standby::decide_standby;
 use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
@@ -156,7 +157,8 @@ impl PortBalancer {
             })
         };
         let (mut plan, whole) = (plan_for(service), scope::service_to_compare(service, port));
-        let wider = whole.filter(|_| service.alternatives.is_some()).map(plan_for);
+        let wider = whole.filter(|_| service.alternatives.is_some());
+        let wider = wider.map(|whole| plan_for(&decide_standby(whole, port, |_| None).restrict(whole)));
         let compared = whole.map(|whole| self.update_comparison(whole, port, wider.as_ref().unwrap_or(&plan), now));
         let candidates = |destinations: &mut dyn Iterator<Item = &Upstream>| {
             let all = destinations.map(|destination| Candidate {
@@ -239,6 +241,11 @@ impl PortBalancer {
     /// Notes that `service` has arrived in a new view.
     pub(in crate::upstream::balance) fn note_version(&self, service: &Arc<Service>, now: Instant) {
         *self.latest.lock() = Some((Arc::downgrade(service), now));
+    }
+
+    /// Returns the service of the current view, if it has changed since the first call.
+    pub(super) fn latest_version(&self) -> Option<Arc<Service>> {
+        self.latest.lock().as_ref()?.0.upgrade()
     }
 
     /// Returns the time from which failback progress is measured. Plans are built only on demand, so a level may have

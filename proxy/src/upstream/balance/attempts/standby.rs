@@ -1,0 +1,102 @@
+//! A call's part in the decision for a standby: it reports its attempts, and waits until the decision is made.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::decision::plan::standby::{decide_standby, has_standby, standby_delay};
+use isthmus_wire::observe::Cause;
+use tokio::time::{Instant, sleep};
+
+use super::choice::{Destinations, OpenDestinations};
+use super::{AttemptFailure, Delivery};
+use crate::upstream::balance::Pick;
+use crate::upstream::balance::locality::standby::{OpenClusters, StandbyGate, UnansweredAttempt};
+
+/// How often a waiting call looks for a new decision or view.
+const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The round trip that bounds a call's wait for a decision. None comes while the cluster answers other calls.
+const WAIT_ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+impl<'a> OpenDestinations<'a> {
+    pub(super) fn new(all: Destinations<'a>) -> Self {
+        let gate = has_standby(all.service, all.port).then(|| StandbyGate::enter(all.traffic, all.service, all.port));
+        Self { all, gate }
+    }
+
+    /// Gives a call without any destination a gate, if a cluster's report of that may be outdated.
+    pub(super) fn doubt_empty_clusters(&mut self) {
+        let Destinations { traffic, service, port, .. } = self.all;
+        let has_doubt = decide_standby(service, port, |_| None).clusters_to_ask().next().is_some();
+        self.gate = has_doubt.then(|| StandbyGate::enter(traffic, service, port));
+    }
+
+    pub(super) fn open_clusters(&self) -> Option<Arc<OpenClusters>> {
+        Some(self.gate.as_ref()?.open_clusters(&self.all.current_service()))
+    }
+
+    /// Waits while the gateway asks the clusters that would be skipped on old reports. Returns false at `deadline`.
+    pub(super) async fn wait_for_reports(&self, deadline: Option<Instant>) -> bool {
+        while self.gate.as_ref().zip(self.open_clusters()).is_some_and(|(gate, open)| gate.ask_skipped_clusters(&open))
+        {
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return false;
+            }
+            sleep(DECISION_POLL_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Returns how long a call without a way may wait for a standby. `None` if no standby could open.
+    pub(super) fn standby_wait_max(&self) -> Option<Duration> {
+        let open = self.open_clusters().filter(|open| open.decision.has_closed_standby())?;
+        Some(standby_delay(&open.service, WAIT_ROUND_TRIP_MAX))
+    }
+
+    /// Keeps the cluster of `overdue` under suspicion until the open destinations change.
+    pub(super) async fn wait_for_change(&self, overdue: &UpstreamKey) {
+        let Some(before) = self.open_clusters() else { return pending().await };
+        loop {
+            sleep(DECISION_POLL_INTERVAL).await;
+            if !Arc::ptr_eq(&before.service, &self.current_service()) {
+                return;
+            }
+            self.record_overdue(overdue, Instant::now());
+        }
+    }
+
+    pub(super) fn report_call(&self, key: &UpstreamKey) {
+        if let Some((gate, open)) = self.gate.as_ref().zip(self.open_clusters()) {
+            gate.report_call(&open, key);
+        }
+    }
+
+    pub(super) fn record_answer(&self, key: &UpstreamKey) {
+        if let Some(gate) = &self.gate {
+            gate.record_answer(self.all.service, key);
+        }
+    }
+
+    pub(super) fn record_overdue(&self, key: &UpstreamKey, since: Instant) {
+        self.record_unanswered(&UnansweredAttempt { key, since, is_refusal: false });
+    }
+
+    /// Records the failure of an attempt. An instance that is busy, or that has closed the connection itself, is
+    /// reachable.
+    pub(super) fn record_failure(&self, pick: &Pick, failure: &AttemptFailure) {
+        if matches!(failure.delivery, Delivery::NoCapacity | Delivery::Ended) {
+            return;
+        }
+        let is_refusal = failure.delivery == Delivery::NotDelivered
+            && (failure.cause != Cause::Connection || !pick.destination.has_session());
+        let since = if is_refusal { pick.waiting_since() } else { Instant::now() };
+        self.record_unanswered(&UnansweredAttempt { key: pick.key(), since, is_refusal });
+    }
+
+    fn record_unanswered(&self, attempt: &UnansweredAttempt<'_>) {
+        if let Some(gate) = &self.gate {
+            gate.record_unanswered(attempt, self.all.service, self.all.sessions, self.all.site);
+        }
+    }
+}

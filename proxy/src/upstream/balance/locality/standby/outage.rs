@@ -1,0 +1,134 @@
+//! Decides whether a cluster is unreachable for one port of a service, as a pure state machine.
+//!
+//! | state | event | next |
+//! | --- | --- | --- |
+//! | reachable | an attempt fails or is overdue | suspected, and probes begin |
+//! | suspected | the delay is over, and each instance is silent or has refused a call since | unreachable |
+//! | suspected, unreachable | a probe reaches an instance that has refused no call | reachable |
+//!
+//! A probe only opens a session, so it says nothing about an application that refuses connections. Only calls test
+//! that, and an answered call removes the whole record.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;
+use tokio::time::Instant;
+
+/// How long probes continue after the last call, so that a rare caller need not wait for the delay each time.
+const PROBING_AFTER_CALL: Duration = Duration::from_secs(600);
+/// How long refusals count after the last call. No probe would notice that the application is back.
+const REFUSALS_AFTER_CALL: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum OutageState {
+    #[default]
+    Reachable,
+    Suspected(Instant),
+    Unreachable(Instant),
+}
+
+/// The failures at a cluster since its last answer.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ClusterOutage {
+    state: OutageState,
+    /// The time of each instance's last refusal, by [`UpstreamKey::instance`].
+    refusals: BTreeMap<UpstreamKey, Instant>,
+}
+
+impl ClusterOutage {
+    /// The start of the first unanswered attempt.
+    pub(super) fn since(&self) -> Option<Instant> {
+        match self.state {
+            OutageState::Reachable => None,
+            OutageState::Suspected(since) | OutageState::Unreachable(since) => Some(since),
+        }
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self.state, OutageState::Unreachable(_))
+    }
+
+    pub(super) fn has_refused(&self, key: &UpstreamKey) -> bool {
+        self.refusals.contains_key(&key.instance())
+    }
+
+    /// Whether the record is outdated after a pause of the calls.
+    pub(super) fn has_expired(&self, pause: Duration) -> bool {
+        pause > if self.refusals.is_empty() { PROBING_AFTER_CALL } else { REFUSALS_AFTER_CALL }
+    }
+
+    /// Records an attempt that has had no answer since `since`. Returns whether probes must begin.
+    pub(super) fn record_unanswered(&mut self, since: Instant) -> bool {
+        let is_first = self.state == OutageState::Reachable;
+        if is_first {
+            self.state = OutageState::Suspected(since);
+        }
+        is_first
+    }
+
+    pub(super) fn record_refusal(&mut self, key: &UpstreamKey, now: Instant) {
+        if self.refusals.len() < ENDPOINTS_PER_SERVICE_MAX || self.has_refused(key) {
+            self.refusals.insert(key.instance(), now);
+        }
+    }
+
+    /// Records a round of probes in which the sessions to `answered` worked.
+    pub(super) fn record_probes(&mut self, answered: &[UpstreamKey], delay: Duration, now: Instant) {
+        let refusals: Option<Vec<Instant>> =
+            answered.iter().map(|key| self.refusals.get(&key.instance()).copied()).collect();
+        match (self.state, refusals) {
+            (OutageState::Reachable, _) | (_, None) => self.state = OutageState::Reachable,
+            (OutageState::Suspected(since), Some(refusals)) => {
+                if refusals.into_iter().chain([now]).all(|failed_at| failed_at >= since + delay) {
+                    self.state = OutageState::Unreachable(since);
+                }
+            }
+            // The applications of a site that shuts down stop first. Their refusals must not hide its return.
+            (OutageState::Unreachable(_), Some(refusals)) if refusals.is_empty() => self.refusals.clear(),
+            (OutageState::Unreachable(_), Some(_)) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each event has its second, and its instances: `!` is an unanswered attempt, `x` a refusal, and `?` a round of
+    /// probes with the instances that answered. The delay is 3 s.
+    fn is_unreachable_after(events: &str) -> bool {
+        let start = Instant::now();
+        let mut outage = ClusterOutage::default();
+        for event in events.split(' ').map(str::as_bytes) {
+            let now = start + Duration::from_secs((event[0] - b'0').into());
+            let keys: Vec<_> = event[2..].iter().map(|id| UpstreamKey::Local(([10, 0, 0, *id], 80).into())).collect();
+            if event[1] == b'?' {
+                outage.record_probes(&keys, Duration::from_secs(3), now);
+            } else {
+                keys.iter().for_each(|key| outage.record_refusal(key, now));
+                outage.record_unanswered(now);
+            }
+        }
+        outage.is_unreachable()
+    }
+
+    #[test]
+    fn cluster_is_unreachable_only_after_all_instances_failed_for_the_delay() {
+        for (events, expected, case) in [
+            ("0! 2?", false, "a short silence"),
+            ("0! 2! 3?", true, "counted across calls"),
+            ("0! 1?a 2! 4?", false, "two short losses"),
+            ("0! 3? 4?a", false, "recovery"),
+            ("0xa 9?a", false, "one refusal, and then a slow call"),
+            ("0xa 3xa 3?a 5?a", true, "lasting refusals"),
+            ("0xa 3xa 3?ab", false, "another instance was not called"),
+            ("0xab 3xa 3?ab", false, "another instance may be back"),
+            ("0xa 3?", true, "a refusal, and then silence"),
+            ("0xa 3? 5? 7?a", false, "the return of a site that shut down"),
+        ] {
+            assert_eq!(is_unreachable_after(events), expected, "{case}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Probes a suspected cluster on all paths, until it answers. The probes outlive the call that started them, so the
+//! time counts across calls whose clients give up early, and two short losses do not add up.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use isthmus_model::decision::comparison::Group;
+use isthmus_model::decision::plan::standby::{paths_to_instances, standby_delay};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::view::{Service, Site};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{ClusterOutage, RELAYED_ROUND_TRIP_ASSUMED, StandbyGate};
+use crate::upstream::session::{SessionPool, SessionTarget};
+use crate::upstream::stall::Suspicion;
+
+/// The length of a round of probes before the decision, and after it. A dial that takes longer continues in the pool.
+const SUSPECTED_ROUND: Duration = Duration::from_millis(250);
+const UNREACHABLE_ROUND: Duration = Duration::from_secs(1);
+/// The number of paths that the first rounds probe, so that a short loss opens few sessions.
+const FIRST_ROUND_WIDTHS: [usize; 2] = [2, 8];
+/// The most paths in a round: the sidecars that a data plane uses in a cluster, through two gateways.
+const ROUND_WIDTH_MAX: usize = 32;
+
+/// The probes of one outage.
+pub(super) struct OutageProbes {
+    pub(super) gate: StandbyGate,
+    pub(super) sessions: SessionPool,
+    pub(super) site: Arc<Site>,
+    pub(super) service: Arc<Service>,
+    pub(super) cluster: Group,
+    /// The start of the outage, which tells it from later ones.
+    pub(super) since: Instant,
+    /// When the outage was noticed. Only later answers count.
+    pub(super) noticed_at: Instant,
+}
+
+impl OutageProbes {
+    pub(super) async fn run(mut self) {
+        // The answer to another call ends most suspicions sooner.
+        sleep(SUSPECTED_ROUND).await;
+        let mut widths = FIRST_ROUND_WIDTHS.into_iter();
+        while self.run_round(widths.next().unwrap_or(ROUND_WIDTH_MAX)).await.is_some() {}
+    }
+
+    /// Returns `None` when the outage is over.
+    async fn run_round(&mut self, width: usize) -> Option<()> {
+        let is_decided = self.with_outage(|outage| outage.is_unreachable())?;
+        let ends_at = Instant::now() + if is_decided { UNREACHABLE_ROUND } else { SUSPECTED_ROUND };
+        if let Some(latest) = self.gate.traffic.latest_version() {
+            self.service = latest;
+        }
+
+        let mut paths = paths_to_instances(&self.service, self.gate.port, self.cluster.as_ref());
+        let failing = self.gate.failing_instances(&self.service, Instant::now());
+        paths.retain(|path| !failing.contains(&path.key(self.gate.port).instance()));
+        if paths.is_empty() {
+            self.gate.forget_outage(&self.cluster);
+            return None;
+        }
+        self.with_outage(|outage| paths.sort_by_cached_key(|path| outage.has_refused(&path.key(self.gate.port))))?;
+        paths.truncate(width);
+
+        let mut answered = Vec::new();
+        let probes: FuturesUnordered<_> = paths.iter().map(|path| self.probe(path)).collect();
+        let mut probes = pin!(probes.take_until(sleep_until(ends_at)));
+        while let Some(result) = probes.next().await {
+            let Some(key) = result else { continue };
+            let is_back = !self.with_outage(|outage| outage.has_refused(&key))?;
+            answered.push(key);
+            if is_back {
+                break;
+            }
+        }
+
+        let delay = standby_delay(&self.service, self.round_trip(&paths));
+        self.with_outage(|outage| outage.record_probes(&answered, delay, Instant::now()))?;
+        sleep_until(ends_at).await;
+        Some(())
+    }
+
+    fn with_outage<T>(&self, change: impl FnOnce(&mut ClusterOutage) -> T) -> Option<T> {
+        self.gate.update_outage(&self.cluster, |outage| (outage.since() == Some(self.since)).then(|| change(outage)))
+    }
+
+    /// Returns the key of `destination` once its session answers.
+    async fn probe(&self, destination: &Upstream) -> Option<UpstreamKey> {
+        let key = destination.key(self.gate.port);
+        let callee = SessionTarget { destination, key: &key, service: &self.service.name, site: &self.site };
+        let is_alive = !destination.has_session()
+            || self.sessions.is_alive(callee, Some(self.noticed_at), &Suspicion::default()).await;
+        is_alive.then_some(key)
+    }
+
+    /// Returns the round trip to the cluster: that of its sessions, or an estimate from the dials that still run.
+    fn round_trip(&self, paths: &[Upstream]) -> Duration {
+        let mut measured = None;
+        let mut estimated = Duration::ZERO;
+        for path in paths {
+            let Some(times) = self.sessions.path_times(&path.key(self.gate.port)) else { continue };
+            let is_relayed = path.gateway().is_some_and(|gateway| gateway.is_indirect);
+            let beyond_relay = if is_relayed { RELAYED_ROUND_TRIP_ASSUMED } else { Duration::ZERO };
+            measured = measured.max(times.ping);
+            estimated = estimated.max(times.fastest_connect.unwrap_or_default() + beyond_relay);
+        }
+        measured.unwrap_or(estimated)
+    }
+}
