@@ -57,6 +57,11 @@ sim-calls SEED:
 # Many seeds
 sim-calls-nightly SEEDS="1000":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::no_seed -- --nocapture
+    SIM_SEEDS=20 cargo test --workspace --lib simulation::standby
+
+# The fixed faults of an active site, with one seed
+sim-standby SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::standby
 
 # One scenario of a cluster that is alive and bad, with one seed
 sim-brownout SCENARIO SEED:

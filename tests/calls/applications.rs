@@ -19,9 +19,12 @@ pub(super) mod port {
     pub(crate) const KV: u16 = 80;
     pub(crate) const PAY: u16 = 81;
     pub(crate) const SET: u16 = 82;
+    pub(crate) const ORDERS: u16 = 83;
     /// Answers `/primary` and `/replica`, as Patroni does.
     pub(crate) const ROLE: u16 = 8008;
-    pub(crate) const HTTP: [u16; 4] = [KV, PAY, SET, ROLE];
+    pub(crate) const HTTP: [u16; 5] = [KV, PAY, SET, ORDERS, ROLE];
+    pub(crate) const ORDERS_TCP: u16 = 3306;
+    pub(crate) const STOCK: u16 = 3307;
     pub(crate) const DB: u16 = 5432;
     pub(crate) const DB_READ: u16 = 5433;
     pub(crate) const FILES: u16 = 7000;
@@ -53,7 +56,10 @@ pub(super) async fn serve(world: Arc<World>, host: Host) {
             }
         }
     };
-    join_all(port::HTTP.into_iter().chain([port::DB, port::DB_READ, port::FILES]).map(listen)).await;
+    join_all(
+        port::HTTP.into_iter().chain([port::DB, port::DB_READ, port::FILES, port::ORDERS_TCP, port::STOCK]).map(listen),
+    )
+    .await;
 }
 
 /// Reads lines up to an empty one, and returns the second word: a request's target, or a response's status.

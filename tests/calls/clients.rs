@@ -19,11 +19,13 @@ use super::world::{READER, WRITERS, World};
 
 /// The time after which a client gives a call up. Some faults last longer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeout of a client that gives up before a standby opens.
+const IMPATIENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs all clients, until each has made a call after the recovery from the last fault.
-pub(super) async fn run(world: &Arc<World>) {
+/// Runs a client for each kind, until each has made a call after the recovery from the last fault.
+pub(super) async fn run(world: &Arc<World>, kinds: &[Kind]) {
     let clients = TaskTracker::new();
-    for kind in Kind::ALL {
+    for &kind in kinds {
         let host = if kind == Kind::Get { READER } else { WRITERS };
         world.network.start(host.ip(), |_| clients.track_future(client(world.clone(), host, kind)));
     }
@@ -40,11 +42,12 @@ async fn client(world: Arc<World>, host: Host, kind: Kind) {
             .get()
     };
     let pause_max = if matches!(kind, Kind::Get | Kind::Put | Kind::Post) { 200 } else { 800 };
+    let call_timeout = if kind == Kind::ImpatientOrder { IMPATIENT_TIMEOUT } else { CALL_TIMEOUT };
     let mut kept = None;
     loop {
         let (number, began, before) = (world.ledger().calls.len(), world.now(), retries());
         world.ledger().calls.push(Call::new(kind, began));
-        let result = timeout(CALL_TIMEOUT, call(&world, host, kind, number, &mut kept)).await;
+        let result = timeout(call_timeout, call(&world, host, kind, number, &mut kept)).await;
         {
             let call = &mut world.ledger().calls[number];
             call.result = result.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| error.to_string());
@@ -87,7 +90,8 @@ async fn call(world: &World, host: Host, kind: Kind, number: usize, kept: &mut O
         _ => {}
     }
     let status = read_status(&mut stream).await?;
-    *kept = (status == "200" && kind != Kind::Upload).then_some(stream);
+    // A kept connection would stay at a standby.
+    *kept = (status == "200" && kind != Kind::Upload && kind.active_site().is_none()).then_some(stream);
     Ok(status)
 }
 

@@ -20,6 +20,12 @@ const SAFE_CALL_DURATION_MAX: Duration = Duration::from_secs(4);
 pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// The time that pings need to detect a fault.
 const FAULT_DETECTION_TIME: Duration = Duration::from_millis(1_100);
+/// The time for which all paths to an active site must fail before its standby opens.
+const STANDBY_DELAY: Duration = Duration::from_secs(3);
+/// How long a path may go on failing after its fault, until a SYN is sent again and a session opens.
+const RECONNECT_TIME: Duration = Duration::from_millis(1_500);
+/// The longest ejection that a fault of a run causes.
+const EJECTION_TIME_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -32,10 +38,13 @@ pub(super) enum Kind {
     ToReplica,
     ToPrivate,
     ToInstance,
+    ImpatientOrder,
+    OrderOverTcp,
+    Stock,
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Get,
         Self::Put,
         Self::Post,
@@ -45,7 +54,19 @@ impl Kind {
         Self::ToReplica,
         Self::ToPrivate,
         Self::ToInstance,
+        Self::ImpatientOrder,
+        Self::OrderOverTcp,
+        Self::Stock,
     ];
+
+    /// Returns the active cluster, if the called service has a standby.
+    pub(super) fn active_site(self) -> Option<u8> {
+        match self {
+            Self::ImpatientOrder | Self::OrderOverTcp => Some(2),
+            Self::Stock => Some(1),
+            _ => None,
+        }
+    }
 
     /// Returns the method, host and port for this kind of call.
     pub(super) fn request(self) -> (&'static str, &'static str, u16) {
@@ -59,6 +80,9 @@ impl Kind {
             Self::ToReplica => ("POST", "db-read.shop.svc.clusterset.local", port::DB_READ),
             Self::ToPrivate => ("POST", "pay.shop.svc.cluster.local", port::PAY),
             Self::ToInstance => ("POST", "set-0.c1.set.shop.svc.clusterset.local", port::SET),
+            Self::ImpatientOrder => ("POST", "orders.shop.svc.clusterset.local", port::ORDERS),
+            Self::OrderOverTcp => ("POST", "orders.shop.svc.clusterset.local", port::ORDERS_TCP),
+            Self::Stock => ("POST", "stock.shop.svc.clusterset.local", port::STOCK),
         }
     }
 }
@@ -79,6 +103,7 @@ impl Roles {
             Kind::ToReplica => self.primary != Some(host) && host != MACHINES[0],
             Kind::ToPrivate => host == MACHINES[0],
             Kind::ToInstance => self.first_of_set == host,
+            Kind::ImpatientOrder | Kind::OrderOverTcp | Kind::Stock => host != MACHINES[0],
         }
     }
 }
@@ -92,7 +117,7 @@ pub(super) struct Execution {
 
 pub(super) struct Call {
     pub(super) kind: Kind,
-    began: Duration,
+    pub(super) began: Duration,
     pub(super) ended: Duration,
     /// The status or the error that the client saw.
     pub(super) result: String,
@@ -114,7 +139,7 @@ impl Call {
         self.result == "200"
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         format!("{:?} {:?}: {}; {:?}", self.began..self.ended, self.kind, self.result, self.executions)
     }
 }
@@ -159,6 +184,10 @@ impl Ledger {
                     call.executions.iter().any(|one| one.port != port || !self.was_allowed(call, one)),
                     "reached a wrong instance",
                 ),
+                (
+                    call.executions.iter().any(|one| self.is_needless_failover(call, one)),
+                    "reached a standby without a reason",
+                ),
                 (call.attempts > Some(ATTEMPTS_MAX.into()), "had too many attempts"),
                 (is_slow && self.must_succeed(call), "failed or was slow, although it had an intact way"),
             ];
@@ -178,6 +207,25 @@ impl Ledger {
         self.roles[first..]
             .iter()
             .any(|(since, roles)| *since <= execution.at && roles.allow(call.kind, execution.host))
+    }
+
+    /// Whether a standby has executed `call`, although the active site had neither lost all of its instances lately,
+    /// nor all paths to them for [`STANDBY_DELAY`].
+    fn is_needless_failover(&self, call: &Call, execution: &Execution) -> bool {
+        const STEP: Duration = Duration::from_millis(100);
+        let Some(active) = call.kind.active_site().filter(|active| *active != execution.host.0) else { return false };
+        let are_down = |hosts: &[Host], at: Duration| {
+            let is_felt = |fault: &&Fault| (fault.during.start..fault.during.end + RECONNECT_TIME).contains(&at);
+            let mut there = hosts.iter().filter(|host| host.0 == active);
+            there.all(|host| self.faults.iter().filter(is_felt).any(|fault| fault.host == *host))
+        };
+        let instants = |from: Duration, to| (0..).map(move |step| from + STEP * step).take_while(move |at| *at <= to);
+
+        let had_no_instance =
+            instants(call.began.saturating_sub(EJECTION_TIME_MAX), execution.at).any(|at| are_down(&MACHINES, at));
+        let had_no_path = instants(call.began.saturating_sub(RECOVERY_TIME), execution.at)
+            .any(|end| instants((end + 2 * STEP).saturating_sub(STANDBY_DELAY), end).all(|at| are_down(&GATEWAYS, at)));
+        !had_no_instance && !had_no_path
     }
 
     /// Whether `call` is required to succeed. After the recovery, every call is. Before it, a GET is if a gateway and

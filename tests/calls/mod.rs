@@ -12,13 +12,14 @@ mod federation;
 mod fleet;
 mod ledger;
 mod network;
+mod standby;
 mod world;
 
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ledger::Ledger;
+use ledger::{Kind, Ledger};
 use network::Network;
 use world::World;
 
@@ -33,7 +34,7 @@ thread_local! {
 fn run(seed: u64) -> Ledger {
     Network::run(seed, async |network| {
         let world = World::start(network).await;
-        tokio::join!(clients::run(&world), faults::run(&world));
+        tokio::join!(clients::run(&world, &Kind::ALL), faults::run(&world));
         let mut ledger = std::mem::take(&mut *world.ledger());
         ledger.peak_sockets_per_dial = world.network.peak_sockets_per_task();
         ledger

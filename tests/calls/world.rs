@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `kv` | all machines, which leave and return; in some runs not that of `c0` |
 //! | `db`, `db-read` | the machines of `c1` and `c2`; health checks find the one primary, and the replicas |
+//! | `orders`, `stock` | the machines of `c1` and `c2`; `c2` is the active site of `orders`, and the standby of `stock` |
 //! | `pay` | that of `c0`, which does not export it, and those of `c1`, which does |
 //! | `set` | headless: the two machines of `c1`, which swap their host names |
 
@@ -95,6 +96,9 @@ impl World {
         if cluster > 0 {
             add("shop/db", &[port::DB, port::ROLE], &MACHINES, by_role("/primary"));
             add("shop/db-read", &[port::DB_READ, port::ROLE], &MACHINES, by_role("/replica"));
+            let priority = |number: u8| json!({"settings": {"claim": {"priority": number}}});
+            add("shop/orders", &[port::ORDERS, port::ORDERS_TCP], &MACHINES, priority(3 - cluster));
+            add("shop/stock", &[port::STOCK], &MACHINES, priority(cluster));
         }
         if cluster < 2 {
             add("shop/pay", &[port::PAY], &MACHINES, json!({}));

@@ -7,6 +7,7 @@ mod connections;
 mod hubs;
 mod proxy;
 mod relays;
+mod standby;
 mod way_out;
 
 use std::fs;

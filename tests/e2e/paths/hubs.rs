@@ -1,5 +1,7 @@
 //! Guests that do not call each other learn of each other's health only through their hubs.
 
+use std::net::SocketAddr;
+
 use isthmus_tests::harness::{http, wait_until};
 use isthmus_tests::wan::{Conditions, RoutedWan};
 
@@ -7,7 +9,7 @@ use super::{found, join, listed, network, wait_for_path};
 use crate::federation::{Cluster, host, port};
 use crate::workload::{HTTP, Mesh, Offer, Workload, answers_from, call};
 
-async fn guest(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> Cluster {
+pub(super) async fn guest(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> Cluster {
     let mut guest = Cluster::at_site(name, wan, site, "");
     via.admit(&mut guest, &["--cluster", name, "--role", "guest"]).await;
     guest
@@ -15,7 +17,7 @@ async fn guest(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> 
 
 /// Waits until `cluster` sees `other` as up: by a direct health stream if `is_watched`, and otherwise through a hub.
 /// Only a direct stream reports a round trip.
-async fn wait_until_up(cluster: &Cluster, other: &Cluster, is_watched: bool) {
+pub(super) async fn wait_until_up(cluster: &Cluster, other: &Cluster, is_watched: bool) {
     wait_until(&format!("{} to know {}, watched: {is_watched}", cluster.name, other.name), async || {
         let gateway = &listed(cluster, other.name).await["gateways"][0];
         gateway["reach"] == "up" && gateway["round_trip_us"].is_u64() == is_watched
@@ -23,7 +25,7 @@ async fn wait_until_up(cluster: &Cluster, other: &Cluster, is_watched: bool) {
     .await;
 }
 
-async fn with_priority(cluster: &Cluster, priority: u8) -> Workload {
+pub(super) async fn with_priority(cluster: &Cluster, priority: u8) -> Workload {
     let workload = Workload::run(cluster, "press", 20, Mesh::None, Offer::Private).await;
     let rest = format!("instances: [{}], priority: {priority}", cluster.host(20));
     cluster.write("press.yaml", &format!("{{service: shop/press, ports: {{http: {HTTP}}}, {rest}}}"));
@@ -31,11 +33,10 @@ async fn with_priority(cluster: &Cluster, priority: u8) -> Workload {
 }
 
 /// Sends one write, and returns the cluster that has answered.
-async fn write_once(from: &Cluster) -> String {
+pub(super) async fn write_through(proxy: SocketAddr) -> String {
     let authority = format!("{}:{HTTP}", host("press"));
-    let response = http::request(from.at(port::EGRESS), "POST", &format!("http://{authority}/"), &authority, "1")
-        .await
-        .expect("a response");
+    let response =
+        http::request(proxy, "POST", &format!("http://{authority}/"), &authority, "1").await.expect("a response");
     assert_eq!(response.status, 200, "{}", response.body);
     crate::federation::text(&response.json().expect("JSON")["cluster"])
 }
@@ -62,7 +63,7 @@ async fn idle_guests_connect_only_to_hubs_but_still_route_by_health_and_priority
     east.crash().await;
     active.app.kill9().await.expect("it ran");
     tokio::join!(shop.sees("press", "plant", 0), wait_for_path(&shop, "depot", "through us-west"));
-    assert_eq!(write_once(&shop).await, "depot");
+    assert_eq!(write_through(shop.at(port::EGRESS)).await, "depot");
     tokio::join!(wait_until_up(&shop, &depot, true), wait_until_up(&shop, &plant, true));
     active.revive_app(&plant).await;
     answers_from(shop.at(port::EGRESS), "press", "plant").await;
@@ -79,21 +80,19 @@ async fn first_call_is_relayed_around_a_new_firewall_and_failover_needs_no_hub()
     plant.gateway.as_ref().expect("it runs").wait_for_output("attached to a gateway").await;
     let mut active = with_priority(&plant, 1).await;
     shop.sees("press", "plant", 1).await;
-    wan.part(&[1], &[2]);
-    assert_eq!(write_once(&shop).await, "plant");
-    wait_for_path(&shop, "plant", "through us-east").await;
-
-    // Start the standby only now: a call whose dial is overdue may go to the standby, and a busy machine makes any dial
-    // overdue.
     let _standby = with_priority(&depot, 2).await;
     shop.sees("press", "depot", 1).await;
+    wan.part(&[1], &[2]);
+    assert_eq!(write_through(shop.at(port::EGRESS)).await, "plant");
+    wait_for_path(&shop, "plant", "through us-east").await;
+
     east.crash().await;
     answers_from(shop.at(port::EGRESS), "press", "depot").await;
     // `depot` has never called `plant`.
     wait_until_up(&depot, &plant, true).await;
     active.app.kill9().await.expect("it ran");
     depot.sees("press", "plant", 0).await;
-    assert_eq!(write_once(&depot).await, "depot");
+    assert_eq!(write_through(depot.at(port::EGRESS)).await, "depot");
 }
 
 #[tokio::test]

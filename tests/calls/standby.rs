@@ -1,0 +1,95 @@
+//! Fixed faults of the active site of `orders`, each with the seconds in which its standby must and may get calls.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::federation::{GATEWAYS, Program};
+use super::ledger::{Call, Kind};
+use super::network::{Network, Outage};
+use super::world::{MACHINES, WRITERS, World};
+use super::{check_seeds, clients, seeds};
+
+/// Runs one client while `fault` happens. Its first and its last call at the standby must be within these seconds after
+/// the fault's start; `None` allows no such call.
+fn expect(kind: Kind, at_standby: Option<&[Range<f64>; 2]>, fault: impl AsyncFn(&Arc<World>) + Sync) {
+    check_seeds(&seeds(1), "sim-standby", |seed| {
+        let (fault_at, calls) = Network::run(seed, async |network| {
+            let world = World::start(network).await;
+            let faulting = async {
+                sleep(Duration::from_secs(3)).await;
+                let fault_at = world.now();
+                fault(&world).await;
+                fault_at
+            };
+            let kinds = [kind];
+            let (fault_at, ()) = tokio::join!(faulting, clients::run(&world, &kinds));
+            (fault_at, std::mem::take(&mut world.ledger().calls))
+        });
+
+        let executions = calls.iter().flat_map(|call| &call.executions).filter(|one| one.host != MACHINES[3]);
+        let times: Vec<f64> = executions.map(|one| one.at.saturating_sub(fault_at).as_secs_f64()).collect();
+        let seen = times.first().zip(times.last());
+        let is_in_time = match at_standby {
+            Some([first, last]) => seen.is_some_and(|seen| first.contains(seen.0) && last.contains(seen.1)),
+            None => seen.is_none(),
+        };
+        // The call that is under way when the fault begins may be lost.
+        let is_lost = |call: &&Call| call.began > fault_at && call.result != "200";
+        let lost = calls.iter().find(is_lost).filter(|_| kind != Kind::ImpatientOrder).map(Call::describe);
+        (is_in_time && lost.is_none()).then_some(()).ok_or(format!("{kind:?} at the standby: {seen:?}; lost: {lost:?}"))
+    });
+}
+
+async fn cut_link(world: &World, millis: u64) {
+    let duration = Duration::from_millis(millis);
+    let outage = Outage { until: Instant::now() + duration, drops: true };
+    for caller in [WRITERS, GATEWAYS[0]] {
+        world.network.interrupt(caller.ip(), GATEWAYS[3].ip(), outage);
+        world.network.interrupt(GATEWAYS[3].ip(), caller.ip(), outage);
+    }
+    sleep(duration).await;
+}
+
+async fn restart(world: &Arc<World>, program: Program, millis: u64) {
+    let host = if program == Program::Gateway { GATEWAYS[3] } else { MACHINES[3] };
+    let pid = world.running().pids[&(program, host)];
+    world.network.kill(pid);
+    sleep(Duration::from_millis(millis)).await;
+    world.launch(program, host);
+}
+
+#[test]
+fn short_losses_do_not_add_up() {
+    for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
+        expect(kind, None, async |world| {
+            for millis in [400, 400, 400, 900, 900, 1_500] {
+                cut_link(world, millis).await;
+                sleep(Duration::from_secs(2)).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn calls_wait_for_a_short_restart() {
+    for program in [Program::Gateway, Program::Application] {
+        expect(Kind::OrderOverTcp, None, async |world| restart(world, program, 1_500).await);
+    }
+}
+
+#[test]
+fn silent_site_is_left_after_the_delay_and_until_it_answers() {
+    for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
+        expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, 20_000).await);
+    }
+}
+
+#[test]
+fn site_that_refuses_connections_is_left_after_the_delay() {
+    for program in [Program::Gateway, Program::Application] {
+        expect(Kind::OrderOverTcp, Some(&[3.0..6.0, 8.0..21.0]), async |world| restart(world, program, 10_000).await);
+    }
+}
