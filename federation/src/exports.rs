@@ -6,7 +6,7 @@
 //!
 //! One of a cluster's gateways writes for it ([`isthmus_model::decision::export_writer`]). If it fails, the next one
 //! writes its own catalog, which is the same once both have the same manifests. While any gateway of the federation
-//! does not support a setting of a service, exports omit it. An export that lists its callers is withheld instead.
+//! does not support a setting of a service, exports omit it. `CallerLists` has the rules for `export-to`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,6 +15,8 @@ use futures_util::StreamExt;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::decision::{drain, export_writer};
 use isthmus_model::health::PeerTable;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::exports::ClusterExports;
 use isthmus_model::registry::node::NodeId;
@@ -74,13 +76,12 @@ pub async fn sync(
             let is_spoken =
                 |protocol| commands.is_empty() || protocol::is_supported_by_all(protocol, &registry, own, &known);
             let spoken = [STEERING, SETTINGS].into_iter().find(|protocol| is_spoken(*protocol));
-            let can_list_callers = is_spoken(TERMS);
-            let plain = |command| match command {
-                Command::SetExport { service, export } if export.export_to().is_some() && !can_list_callers => {
-                    record.contains_key(&service).then_some(Command::WithdrawExport { service })
-                }
-                command => with_settings(command, &record, |settings| strip_unsupported_settings(settings, spoken)),
+            let lists = match is_spoken(TERMS) {
+                true => CallerLists::Replicated,
+                false if enforces_caller_lists(&cluster, &registry, &known) => CallerLists::EnforcedLocally,
+                false => CallerLists::Unsupported,
             };
+            let plain = |command| compatible_command(command, &record, spoken, lists);
             let settled = speaks && commands.is_empty();
             // `isthmus problem list` says which exports are forbidden. They wait until the rule changes.
             let is_allowed = |command: &Command| match command {
@@ -103,6 +104,51 @@ pub async fn sync(
             changed = registry.changed(), if settled => if changed.is_err() { return },
         }
     }
+}
+
+/// The support for exports that list their callers (`export-to`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CallerLists {
+    /// All gateways can read the list in the registry.
+    Replicated,
+    /// Some gateway cannot, but this cluster refuses unlisted callers by its own catalog. A registered export stays,
+    /// without its list, because a withdrawal would send the listed callers to a standby. A new export waits.
+    EnforcedLocally,
+    /// A gateway of this cluster would admit every caller, so the export is withdrawn.
+    Unsupported,
+}
+
+/// Whether no gateway of `cluster` is known to ignore `export-to`. A gateway is judged once it has reported: otherwise
+/// each start or join would withdraw exports.
+fn enforces_caller_lists(cluster: &ClusterName, registry: &Registry, peers: &PeerTable) -> bool {
+    let siblings = registry.members().filter(|(_, node)| node.cluster == *cluster).filter_map(|(id, _)| peers.get(id));
+    siblings.filter(|peer| peer.protocol > 0 || peer.heard_at.is_some()).all(|peer| peer.protocol >= TERMS)
+}
+
+/// Returns the form of `command` that all gateways can read, if it changes `record`.
+fn compatible_command(
+    command: Command,
+    record: &ClusterExports,
+    spoken: Option<u32>,
+    lists: CallerLists,
+) -> Option<Command> {
+    if let Command::SetExport { service, export } = &command
+        && export.export_to().is_some()
+        && lists != CallerLists::Replicated
+    {
+        if !record.contains_key(service) {
+            return None;
+        }
+        if lists == CallerLists::Unsupported {
+            return Some(Command::WithdrawExport { service: service.clone() });
+        }
+    }
+    with_settings(command, record, |settings| {
+        strip_unsupported_settings(settings, spoken);
+        if lists != CallerLists::Replicated {
+            settings.export_to = None;
+        }
+    })
 }
 
 /// Removes the settings that protocol version `spoken` does not support.
@@ -145,4 +191,37 @@ async fn write(handle: &Handle, commands: Vec<Command>) -> bool {
     });
     let results = futures_util::stream::iter(writes).buffer_unordered(WRITES_AT_ONCE);
     results.fold(true, |all, taken| std::future::ready(all && taken)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::name::ServiceName;
+    use isthmus_model::registry::exports::RegisteredExport;
+    use isthmus_model::service::Export;
+
+    use super::*;
+
+    #[test]
+    fn beside_an_old_gateway_a_registered_export_stays_if_its_cluster_enforces_the_list() {
+        let service: ServiceName = "shop/db".parse().expect("valid");
+        let set = |export| Command::SetExport { service: service.clone(), export };
+        let record = |export| {
+            ClusterExports::unit(service.clone(), Arc::new(RegisteredExport { export, since: Default::default() }))
+        };
+        let settings = ServiceSettings { export_to: Some(Arc::default()), ..ServiceSettings::default() };
+        let listing = set(Export { settings: Some(settings.into()), ..Export::default() });
+        let registered = record(Export::default());
+        let outdated = record(Export { terminated: true, ..Export::default() });
+
+        for (lists, record, expected) in [
+            (CallerLists::Replicated, &registered, Some(listing.clone())),
+            (CallerLists::EnforcedLocally, &registered, None),
+            (CallerLists::EnforcedLocally, &outdated, Some(set(Export::default()))),
+            (CallerLists::EnforcedLocally, &ClusterExports::new(), None),
+            (CallerLists::Unsupported, &registered, Some(Command::WithdrawExport { service: service.clone() })),
+            (CallerLists::Unsupported, &ClusterExports::new(), None),
+        ] {
+            assert_eq!(compatible_command(listing.clone(), record, Some(STEERING), lists), expected, "{lists:?}");
+        }
+    }
 }

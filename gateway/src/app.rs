@@ -7,6 +7,7 @@ mod enroll;
 mod history;
 mod inputs;
 mod path_discovery;
+mod peer_tasks;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,17 +16,13 @@ use anyhow::Context;
 use enroll::{enroll, join_again};
 use futures_util::future::OptionFuture;
 use inputs::{
-    SharedWatch, bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings,
-    watch_services,
+    bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_services,
 };
 use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::own_identity::OwnIdentity;
-use isthmus_federation::{Handle, LocalReplica, NotHandedOver, addresses, exports, publish, serve, signing};
+use isthmus_federation::{Handle, LocalReplica, NotHandedOver, publish, serve};
 use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
-use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::PeerTable;
-use isthmus_model::registry::node::NodeId;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, ClientSources, ListenerRole};
@@ -39,6 +36,7 @@ use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
 use isthmus_wire::peer::relay_server::RelayServer;
 use path_discovery::PathComponents;
+use peer_tasks::start_peer_tasks;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -51,8 +49,7 @@ use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::paths::{DialBackReceiver, GatewayConnector, Outbound, PathTable, Relay, RelayService};
 use crate::peers::{
-    HealthReporter, HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, notify_when_leader_is_down,
-    publish_demand, wait_for_successor,
+    HealthReporter, HealthService, LinkService, OtherGateways, TrafficService, publish_demand, wait_for_successor,
 };
 use crate::plugins::ProgramStore;
 use crate::quotas::Quotas;
@@ -119,36 +116,6 @@ async fn serve_membership(
     shutdown.cancel();
     gateway.finish().await;
     Ok(ControlFlow::Break(()))
-}
-
-/// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
-/// and the peers' health.
-fn start_peer_tasks(
-    handle: &Handle,
-    own: NodeId,
-    (config, catalog, paths): (&GatewayConfig, &SharedWatch<LocalCatalog>, &PathTable),
-    tasks: &TaskTracker,
-    shutdown: &CancellationToken,
-) -> (Quotas, SharedWatch<PeerTable>) {
-    let quotas = Quotas::new(handle.status());
-    let (table, peers) = watch::channel(Arc::default());
-    let watcher = PeerWatcher {
-        own,
-        cluster: config.cluster.clone(),
-        registry: handle.registry(),
-        dialer: handle.dialer().clone(),
-        peer_protocols: handle.peer_protocols().clone(),
-        quotas: quotas.clone(),
-        table,
-    };
-    tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
-    tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
-    tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
-    let declared = config.declare.clone().map(|declare| declare.0);
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
-    (quotas, peers)
 }
 
 /// A running gateway.

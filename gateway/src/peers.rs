@@ -13,6 +13,7 @@
 
 mod demand;
 mod link_test;
+mod protocols;
 mod report;
 mod serve;
 mod successor;
@@ -25,6 +26,7 @@ use std::time::Duration;
 pub(crate) use demand::publish_demand;
 pub use link_test::LinkService;
 pub(crate) use link_test::test_link;
+pub(crate) use protocols::adopt_voters_reports;
 pub(crate) use report::HealthReporter;
 pub(crate) use serve::HealthService;
 pub use successor::wait_for_successor;

@@ -21,6 +21,24 @@ async fn wait_until_refused(proxy: SocketAddr, service: &str, why: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
+async fn a_guest_that_was_off_before_a_cluster_joined_does_not_block_its_export_to() {
+    let [mut east] = start(["us-east"]).await;
+    let mut laptop = Cluster::new("laptop", "");
+    east.admit(&mut laptop, &["--cluster", "laptop", "--role", "guest"]).await;
+    let is_saved = async || fs::read_to_string(east.path("data/protocols.json")).is_ok_and(|all| all.contains("\"2\""));
+    wait_until("the voter to save the guest's version", is_saved).await;
+    laptop.crash().await;
+    east.restart().await;
+
+    let mut west = Cluster::new("us-west", "");
+    east.admit(&mut west, &["--cluster", "us-west"]).await;
+    let _details = Workload::run(&west, "details", 11, Mesh::None, Offer::Private).await;
+    export_to(&west, "details", "us-east");
+    answers_from(east.at(port::EGRESS), "details", "us-west").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn untrusted_cluster_needs_explicit_grants_to_call_or_export() {
     let ([east], mut laptop) = (start(["us-east"]).await, Cluster::new("laptop", ""));
     east.admit(&mut laptop, &["--cluster", "laptop", "--role", "untrusted"]).await;

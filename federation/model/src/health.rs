@@ -65,6 +65,9 @@ pub struct PeerHealth {
     /// The latest gateway-to-gateway protocol version that it supports; 0 if it has not reported one.
     #[serde(default)]
     pub protocol: u32,
+    /// The protocol versions that it knows of other gateways. Only voters send them.
+    #[serde(skip)]
+    pub protocol_reports: OrdMap<NodeId, ProtocolReport>,
     /// The milliseconds by which its clock was ahead at its last message, if it reports its time.
     #[serde(default)]
     pub clock_ahead: Option<i64>,
@@ -100,6 +103,15 @@ impl PeerHealth {
     pub fn is_outdated(&self) -> bool {
         self.heard_at.is_some() && self.activity.is_none()
     }
+}
+
+/// The protocol version that a gateway last reported of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProtocolReport {
+    /// The latest version that the gateway supports.
+    pub protocol: u32,
+    /// When its first receiver got the report. The newest report counts, not the highest: a gateway can be downgraded.
+    pub at: UnixMillis,
 }
 
 /// A gateway's encoded and signed health report, which hubs forward without decoding.

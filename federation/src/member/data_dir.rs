@@ -213,6 +213,11 @@ impl DataDir {
         self.path.join("protocols.json")
     }
 
+    /// The path of the file with the times of these versions. It is separate, so that version 0.4.0 can read the other.
+    pub(crate) fn protocol_times_path(&self) -> PathBuf {
+        self.path.join("protocol-times.json")
+    }
+
     /// The path of the file with the history of the configuration's `declare` section.
     pub(crate) fn declaration_path(&self) -> PathBuf {
         self.path.join("declaration.json")

@@ -61,6 +61,7 @@ impl NodeContext {
         let dialer = Dialer::new(member.name.federation.clone(), identity.clone(), options.connect.clone());
         // Ignore a damaged file: it is rewritten later.
         let last_spoken = member.data.read_json(&member.data.protocols_path()).ok().flatten().unwrap_or_default();
+        let spoken_at = member.data.read_json(&member.data.protocol_times_path()).ok().flatten().unwrap_or_default();
         Self {
             node: member.node,
             name: member.name.clone(),
@@ -72,7 +73,7 @@ impl NodeContext {
             registry: watch::Sender::default(),
             status: watch::Sender::default(),
             resignations: Resignations::default(),
-            peer_protocols: PeerProtocols(watch::Sender::new(last_spoken)),
+            peer_protocols: PeerProtocols::restore(last_spoken, &spoken_at),
             is_stopping: AtomicBool::default(),
             choice: watch::Sender::default(),
             shutdown,

@@ -52,14 +52,25 @@ pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver
 
 /// Saves the members' protocol versions in the data directory whenever they change.
 pub(super) async fn persist_protocols(context: Arc<NodeContext>) {
-    let (spoken, mut written) = (&context.peer_protocols.0, BTreeMap::new());
-    while spoken.subscribe().wait_for(|all| *all != written).await.is_ok() {
+    let data = &context.data;
+    let mut changes = context.peer_protocols.0.subscribe();
+    if !changes.borrow().is_empty() {
+        changes.mark_changed();
+    }
+    while changes.changed().await.is_ok() {
         let registry = context.committed_registry();
-        spoken.send_modify(|all| {
-            all.retain(|id, _| registry.nodes().contains_key(id) || registry.predates_node(*id));
-            written.clone_from(all);
+        let is_member = |id| registry.nodes().contains_key(&id) || registry.predates_node(id);
+        context.peer_protocols.0.send_if_modified(|all| {
+            *all = all.clone().into_iter().filter(|(id, _)| is_member(*id)).collect();
+            false
         });
-        if let Err(error) = context.data.write_json(&context.data.protocols_path(), &written) {
+
+        let reports = context.peer_protocols.reports();
+        let versions: BTreeMap<_, _> = reports.iter().map(|(id, report)| (*id, report.protocol)).collect();
+        let times: BTreeMap<_, _> = reports.iter().map(|(id, report)| (*id, report.at)).collect();
+        // The times come last, so that a crash cannot give an old version a new time.
+        let written = data.write_json(&data.protocols_path(), &versions);
+        if let Err(error) = written.and_then(|()| data.write_json(&data.protocol_times_path(), &times)) {
             tracing::warn!(%error, "cannot save the other gateways' protocol versions in the data directory");
         }
         sleep(CHECK_INTERVAL).await;

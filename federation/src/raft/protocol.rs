@@ -16,6 +16,8 @@
 //! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully
 //! understand ([`crate::raft::codec`]).
 
+mod reports;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_wire::peer::{self, Capability};
 use openraft::Membership;
 use parking_lot::Mutex;
+pub use reports::PeerProtocols;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -240,32 +243,14 @@ pub fn is_supported_by_all(protocol: u32, registry: &Registry, own: NodeId, know
     blocking_gateways(protocol, registry, own, known).is_empty()
 }
 
-/// Returns the gateways that block the use of `protocol`: they do not support it, or have never reported to gateway
-/// `own`.
+/// Returns the gateways that block the use of `protocol`: they do not support it, or neither gateway `own` nor a
+/// voter has their report.
 #[must_use]
 pub fn blocking_gateways(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> Vec<NodeId> {
     let lacks = |id: &NodeId| *id != own && known.get(id).is_none_or(|peer| peer.protocol < protocol);
     let lacking: Vec<NodeId> = registry.members().map(|(id, _)| *id).filter(lacks).collect();
     // The cheaper check comes first: `in_use` scans all exports.
     if lacking.is_empty() || in_use(registry) >= protocol { Vec::new() } else { lacking }
-}
-
-/// The latest protocol version that each gateway has reported. It is persisted, so that an upgraded gateway does not
-/// block new features while it is offline. Clones share the state.
-#[derive(Clone, Debug, Default)]
-pub struct PeerProtocols(pub(crate) watch::Sender<BTreeMap<NodeId, u32>>);
-
-impl PeerProtocols {
-    /// Returns a gateway's last reported protocol version; 0 if it has never reported.
-    #[must_use]
-    pub fn version_of(&self, gateway: NodeId) -> u32 {
-        self.0.borrow().get(&gateway).copied().unwrap_or(0)
-    }
-
-    /// Records the protocol of a member.
-    pub fn record(&self, gateway: NodeId, protocol: u32) {
-        self.0.send_if_modified(|all| all.insert(gateway, protocol) != Some(protocol));
-    }
 }
 
 /// The protocol ranges that other replicas last advertised. Clones share them.

@@ -9,9 +9,10 @@ pub mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::health::{Activity, PeerHealth, Reach};
+use isthmus_model::health::{Activity, PeerHealth, ProtocolReport, Reach};
 use isthmus_model::name::ServiceName;
-use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::{EXPORTS_PER_CLUSTER_MAX, NODES_MAX};
 use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, NamedInstances};
 use isthmus_model::service::selection::{
     LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, VARIANTS_PER_CLUSTER_MAX,
@@ -161,6 +162,7 @@ pub fn apply_peer_update(
         keeps_clients,
         knows_sidecars,
         protocol,
+        protocol_reports: apply_protocol_reports(known.protocol_reports, &update.protocol_reports),
         activity,
         ..known
     })
@@ -195,6 +197,37 @@ fn apply_servers(
         field::count(ACCOUNTS, next.values().map(|servers| servers.len()).sum(), SERVERS_PER_CLUSTER_MAX)?;
     }
     Ok(next)
+}
+
+/// Encodes the reports whose version differs from the one in `sent`.
+#[must_use]
+pub fn changed_protocol_reports(
+    sent: &OrdMap<NodeId, ProtocolReport>,
+    known: &OrdMap<NodeId, ProtocolReport>,
+) -> Vec<peer::ReportedProtocol> {
+    let changed = sent.diff(known).filter_map(|item| match item {
+        DiffItem::Add(node, report) => Some((node, report)),
+        DiffItem::Update { old, new } if old.1.protocol != new.1.protocol => Some(new),
+        DiffItem::Update { .. } | DiffItem::Remove(..) => None,
+    });
+    changed
+        .map(|(node, report)| peer::ReportedProtocol { node: *node, protocol: report.protocol, at: report.at.0 })
+        .take(NODES_MAX)
+        .collect()
+}
+
+fn apply_protocol_reports(
+    mut known: OrdMap<NodeId, ProtocolReport>,
+    changed: &[peer::ReportedProtocol],
+) -> OrdMap<NodeId, ProtocolReport> {
+    for report in changed {
+        known.insert(report.node, ProtocolReport { protocol: report.protocol, at: UnixMillis(report.at) });
+        // Reports about gateways that have left are not withdrawn. Node ids grow, so the lowest is the oldest.
+        if known.len() > NODES_MAX {
+            known = known.without_min().1;
+        }
+    }
+    known
 }
 
 fn apply_sidecars(

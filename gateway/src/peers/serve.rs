@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::link::QUIET_HEARTBEAT;
+use isthmus_federation::raft::status::Role;
 use isthmus_federation::{Handle, caller};
-use isthmus_model::health::ReachabilityReport;
+use isthmus_model::health::{ProtocolReport, ReachabilityReport};
 use isthmus_model::name::spiffe::Principal;
 use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::{self, summary};
 use isthmus_wire::links::{self, WatchingGateway};
@@ -55,6 +58,7 @@ struct WatcherState {
     links: Option<(Arc<ReachabilityReport>, WatchingGateway)>,
     sources: Option<Arc<BTreeSet<IpAddr>>>,
     has_usage: bool,
+    protocols: OrdMap<NodeId, ProtocolReport>,
 }
 
 /// Returns the next whole second of the wall clock. Quiet streams of version 0.3.0 all poll rate limit usage at that
@@ -74,6 +78,13 @@ impl HealthService {
             Principal::Gateway(gateway) => Ok((caller.cluster().clone(), gateway.clone())),
             Principal::Workload(_) => Err(Status::permission_denied("only gateways may request health reports")),
         }
+    }
+
+    /// Returns the other gateways' protocol versions, if this gateway votes.
+    fn protocol_reports(&self) -> Option<OrdMap<NodeId, ProtocolReport>> {
+        let replica = self.replica.as_ref()?;
+        let is_voter = replica.status().borrow().role != Role::Learner;
+        is_voter.then(|| replica.peer_protocols().reports())
     }
 
     /// Returns the next update, if the state has changed or a heartbeat `is_due`. Changes to sidecar addresses,
@@ -109,7 +120,9 @@ impl HealthService {
         };
         let sources = is_sibling.then(|| self.sources.all());
         let is_new = |sources: &&Arc<_>| sent.sources.as_ref().is_none_or(|known| !Arc::ptr_eq(known, sources));
+        let protocols = self.protocol_reports().unwrap_or_default();
         let update = HealthUpdate {
+            protocol_reports: health::changed_protocol_reports(&sent.protocols, &protocols),
             stale: report.stale,
             limits: quota::encode(&limits),
             links: changed.or_else(lists),
@@ -127,6 +140,7 @@ impl HealthService {
             links: Some((links, watcher)),
             sources,
             has_usage: !limits.is_empty(),
+            protocols,
         };
         Some(update)
     }

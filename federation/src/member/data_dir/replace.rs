@@ -67,6 +67,7 @@ impl DataDir {
             self.sealing_key(),
             self.seeds_path(),
             self.protocols_path(),
+            self.protocol_times_path(),
             self.node_file(),
         ] {
             ignore_not_found(&path, fs::rename(&path, to.join(path.file_name().unwrap_or_default())))?;

@@ -29,7 +29,7 @@ struct RepeatedField(&'static str, &'static [u32], usize);
 
 /// The entry limit of each repeated field. Service lists get twice the limit, because one message can withdraw all
 /// services and add as many new ones.
-const REPEATED_FIELDS: [RepeatedField; 19] = [
+const REPEATED_FIELDS: [RepeatedField; 20] = [
     RepeatedField("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
     RepeatedField("health.services.accounts", &[1, 4], SERVERS_PER_CLUSTER_MAX),
     RepeatedField("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
@@ -50,6 +50,7 @@ const REPEATED_FIELDS: [RepeatedField; 19] = [
     RepeatedField("health.links.absent", &[12, 4], NODES_MAX),
     RepeatedField("health.links.heard", &[12, 5], NODES_MAX),
     RepeatedField("health.links.lost", &[12, 6], NODES_MAX),
+    RepeatedField("health.protocol_reports", &[16], NODES_MAX),
 ];
 
 /// The messages of a health stream, or the reason why one is refused.
@@ -172,7 +173,7 @@ mod tests {
         };
         let mut counts = [0; REPEATED_FIELDS.len()];
         count_entries(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
-        assert_eq!(counts, [0, 0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0]);
+        assert_eq!(counts, [0, 0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0, 0]);
         assert_eq!(decode(&update.encode_to_vec()), Ok(update));
     }
 

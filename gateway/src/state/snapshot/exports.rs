@@ -66,12 +66,18 @@ impl GatewaySnapshot {
 
     /// Returns a problem for each export with `export-to`, while some gateway may be too old to enforce it.
     pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
-        let why = "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
+        const WITHHELD: &str =
+            "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
+        const VISIBLE: &str = "clusters that export-to does not list are refused, but see the export until every gateway has reported version 0.4.0";
+        let registered = self.registry.exports_of(&self.config.cluster);
         let services =
             (!self.all_gateways_support(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
         let listing =
             services.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.export_to.is_some()));
-        listing.map(move |(name, _)| api::Problem::about(format!("service {name}"), "error", why))
+        listing.map(move |(name, _)| match registered.contains_key(name) {
+            true => api::Problem::about(format!("service {name}"), "warning", VISIBLE),
+            false => api::Problem::about(format!("service {name}"), "error", WITHHELD),
+        })
     }
 
     /// Returns a problem for each local export that conflicts with another cluster's. A protocol conflict is a warning;

@@ -1,0 +1,48 @@
+//! Starts the tasks that follow the other gateways and write to the registry.
+
+use std::sync::Arc;
+
+use isthmus_config::GatewayConfig;
+use isthmus_federation::{Handle, addresses, exports, signing};
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::health::PeerTable;
+use isthmus_model::registry::node::NodeId;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::inputs::SharedWatch;
+use crate::paths::PathTable;
+use crate::peers::{PeerWatcher, adopt_voters_reports, notify_when_leader_is_down};
+use crate::quotas::Quotas;
+
+/// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
+/// and the peers' health.
+pub(super) fn start_peer_tasks(
+    handle: &Handle,
+    own: NodeId,
+    (config, catalog, paths): (&GatewayConfig, &SharedWatch<LocalCatalog>, &PathTable),
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> (Quotas, SharedWatch<PeerTable>) {
+    let quotas = Quotas::new(handle.status());
+    let (table, peers) = watch::channel(Arc::default());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(adopt_voters_reports(handle.clone(), table.clone())));
+    let watcher = PeerWatcher {
+        own,
+        cluster: config.cluster.clone(),
+        registry: handle.registry(),
+        dialer: handle.dialer().clone(),
+        peer_protocols: handle.peer_protocols().clone(),
+        quotas: quotas.clone(),
+        table,
+    };
+    tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
+    tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
+    tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
+    let declared = config.declare.clone().map(|declare| declare.0);
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
+    (quotas, peers)
+}
