@@ -19,7 +19,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::value::map::OrdMap;
 use isthmus_proxy::net::tcp::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The pause between rounds of probes.
@@ -29,6 +29,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// The consecutive unanswered probes after which an endpoint has failed. A full accept queue answers nothing for a
 /// second or two, while the application still serves its open connections.
 const SILENT_MAX: u32 = 4;
+/// How long a starting gateway waits for its first round of probes, so that it does not report a dead instance as ready.
+const FIRST_ROUND_WITHIN: Duration = Duration::from_secs(1);
 /// The most concurrent probes.
 const AT_ONCE: usize = 64;
 /// The most addresses probed per round. The rest rely on request failures and the source's readiness.
@@ -136,13 +138,20 @@ pub async fn start(
     let (release, mut checked) = watch::channel(first);
     let checking = health::run_checks(catalog.clone(), publish.clone(), release);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(checking));
-    tokio::spawn(shutdown.run_until_cancelled_owned(run_probes(catalog, publish)));
+    let (first_round, probed) = oneshot::channel();
+    tokio::spawn(shutdown.run_until_cancelled_owned(run_probes(catalog, publish, Some(first_round))));
+    let _ = tokio::time::timeout(FIRST_ROUND_WITHIN, probed).await;
     // Fails only when the gateway stops.
     let _ = checked.changed().await;
     (checked, health)
 }
 
-async fn run_probes(mut catalog: watch::Receiver<Arc<LocalCatalog>>, publish: watch::Sender<Arc<LocalHealth>>) {
+/// Probes until dropped. Drops `first_round` once the first results are published.
+async fn run_probes(
+    mut catalog: watch::Receiver<Arc<LocalCatalog>>,
+    publish: watch::Sender<Arc<LocalHealth>>,
+    mut first_round: Option<oneshot::Sender<()>>,
+) {
     let mut misses = Misses::default();
     let mut addresses = BTreeMap::new();
     catalog.mark_changed();
@@ -162,6 +171,7 @@ async fn run_probes(mut catalog: watch::Receiver<Arc<LocalCatalog>>, publish: wa
             }
             is_news
         });
+        drop(first_round.take());
         tokio::time::sleep(INTERVAL).await;
     }
 }

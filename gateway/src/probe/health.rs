@@ -1,7 +1,7 @@
 //! Runs the health checks that services configure. Each instance of each service has a check of its own, and a slow one
 //! delays no other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,11 @@ const STARTUP_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a catalog update waits for the results of its new checks. Without this wait, editing a check would close
 /// all connections.
 const NEW_CHECKS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same wait if all checks of a running service are new. Without their results, the cluster would report that the
+/// service has no healthy instance, which opens its standby.
+const REPLACED_CHECKS_TIMEOUT: Duration = CHECK_TIMEOUT.saturating_add(NEW_CHECKS_TIMEOUT);
+/// The pause before a starting gateway repeats a failed check.
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the results of removed checks are kept, so that the view can apply the next catalog first.
 const RESULT_REMOVAL_DELAY: Duration = Duration::from_millis(100);
 /// The most concurrent checks.
@@ -91,6 +96,8 @@ struct HealthChecker {
     /// Closed when the check is removed.
     settings: watch::Receiver<Arc<HealthCheck>>,
     permits: Arc<Semaphore>,
+    /// Whether the gateway is starting, and the check has no result yet.
+    is_starting: bool,
     publish: watch::Sender<Arc<LocalHealth>>,
 }
 
@@ -100,7 +107,8 @@ impl HealthChecker {
         let mut known: Option<Health> = None;
         loop {
             let (settings, began) = (self.settings.borrow_and_update().clone(), Instant::now());
-            let health = Health::record_result(known, &settings, self.run_check().await, Instant::now());
+            let attempts = if std::mem::take(&mut self.is_starting) { settings.unhealthy } else { 1 };
+            let health = Health::record_result(known, &settings, self.passes_within(attempts).await, Instant::now());
             if known.replace(health).map(|before| before.is_healthy) != Some(health.is_healthy) {
                 let CheckKey { service, address, .. } = &self.key;
                 if first_round.is_none() || !health.is_healthy {
@@ -120,6 +128,21 @@ impl HealthChecker {
         }
     }
 
+    /// Whether one of `attempts` checks passes. A running gateway tolerates single failures, so a starting one must not
+    /// fail over for one. No attempt begins after [`CHECK_TIMEOUT`], because the gateway serves nothing meanwhile.
+    async fn passes_within(&self, attempts: u32) -> bool {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let mut failures = 0;
+        while !self.run_check().await {
+            failures += 1;
+            if failures >= attempts || Instant::now() + STARTUP_RETRY_DELAY >= deadline {
+                return false;
+            }
+            sleep(STARTUP_RETRY_DELAY).await;
+        }
+        true
+    }
+
     async fn run_check(&self) -> bool {
         let (_turn, CheckKey { address, path, .. }) = (self.permits.acquire().await, &self.key);
         let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
@@ -135,6 +158,17 @@ fn set_passed(health: &mut Arc<LocalHealth>, key: &CheckKey, has_passed: bool) -
     if has_passed { passed.insert(key.clone(), ()).is_none() } else { passed.remove(key).is_some() }
 }
 
+/// Returns how long the catalog `next` waits for its new checks, after the catalog `before`.
+fn new_checks_timeout(before: &LocalCatalog, next: &LocalCatalog) -> Duration {
+    let running = wanted_checks(before);
+    let wanted = wanted_checks(next);
+    let still_checked: BTreeSet<_> =
+        wanted.keys().filter(|key| running.contains_key(key)).map(|key| &key.service).collect();
+    let had_instances = |name| before.services.get(name).is_some_and(|service| !service.endpoints.is_empty());
+    let is_replaced = wanted.keys().any(|key| !still_checked.contains(&key.service) && had_instances(&key.service));
+    if is_replaced { REPLACED_CHECKS_TIMEOUT } else { NEW_CHECKS_TIMEOUT }
+}
+
 /// Runs the checks of `catalog`, and publishes the set of passing checks. Each catalog version is sent to `release`
 /// once its new checks have a result.
 pub(super) async fn run_checks(
@@ -142,7 +176,8 @@ pub(super) async fn run_checks(
     publish: watch::Sender<Arc<LocalHealth>>,
     release: watch::Sender<Arc<LocalCatalog>>,
 ) {
-    let (turns, mut patience) = (Arc::new(Semaphore::new(CONCURRENT_CHECKS_MAX)), STARTUP_CHECKS_TIMEOUT);
+    let turns = Arc::new(Semaphore::new(CONCURRENT_CHECKS_MAX));
+    let mut before: Option<Arc<LocalCatalog>> = None;
     let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
     loop {
         let (current, mut removed) = (catalog.borrow_and_update().clone(), std::mem::take(&mut running));
@@ -150,8 +185,13 @@ pub(super) async fn run_checks(
         for (key, wanted) in wanted_checks(&current) {
             let task = removed.remove(&key).unwrap_or_else(|| {
                 let (task, settings) = watch::channel(wanted.clone());
-                let check =
-                    HealthChecker { key: key.clone(), settings, permits: turns.clone(), publish: publish.clone() };
+                let check = HealthChecker {
+                    key: key.clone(),
+                    settings,
+                    permits: turns.clone(),
+                    is_starting: before.is_none(),
+                    publish: publish.clone(),
+                };
                 tokio::spawn(check.run(Some(first_round.clone())));
                 task
             });
@@ -159,8 +199,11 @@ pub(super) async fn run_checks(
             running.insert(key, task);
         }
         drop(first_round);
+        let patience = before
+            .replace(current.clone())
+            .map_or(STARTUP_CHECKS_TIMEOUT, |before| new_checks_timeout(&before, &current));
         // After the timeout, the remaining instances count as unhealthy.
-        let _ = timeout(std::mem::replace(&mut patience, NEW_CHECKS_TIMEOUT), ended.recv()).await;
+        let _ = timeout(patience, ended.recv()).await;
         release.send_replace(current);
         if !removed.is_empty() {
             sleep(RESULT_REMOVAL_DELAY).await;
@@ -181,6 +224,7 @@ mod tests {
     use isthmus_model::service::{Endpoint, LocalService};
     use isthmus_model::value::map::OrdMap;
     use isthmus_tests::harness::pace_clock;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
@@ -217,6 +261,9 @@ mod tests {
             let service = LocalService { endpoints, health: Some(Arc::new(CHECK)), ..LocalService::default() };
             Arc::new(LocalCatalog { services: OrdMap::unit("shop/db".parse().expect("valid"), service), ..LocalCatalog::default() })
         });
+        assert_eq!(new_checks_timeout(&first, &second), REPLACED_CHECKS_TIMEOUT);
+        assert_eq!(new_checks_timeout(&first, &first), NEW_CHECKS_TIMEOUT);
+        assert_eq!(new_checks_timeout(&LocalCatalog::default(), &first), NEW_CHECKS_TIMEOUT);
         let (source, catalog) = watch::channel(first.clone());
         let (mut checked, mut health) = crate::probe::start(catalog, Default::default()).await;
         let has_passed = |health: &LocalHealth, catalog| {
@@ -249,5 +296,34 @@ mod tests {
         let [beyond, lacking] = &found[..] else { panic!("{found:?}") };
         assert!(beyond.starts_with("shop/b: 4 of") && beyond.contains("10.0.0.6: a gateway runs 4096"), "{beyond}");
         assert!(lacking.starts_with("shop/c: 1 of") && lacking.contains("lacks the port"), "{lacking}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_gateway_tolerates_as_many_failed_checks_as_a_running_one() {
+        pace_clock();
+        for (failures, is_healthy) in [(CHECK.unhealthy - 1, true), (CHECK.unhealthy, false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+            let port = listener.local_addr().expect("bound").port();
+            tokio::spawn(async move {
+                for number in 0..=failures {
+                    let (mut stream, _) = listener.accept().await.expect("a check");
+                    let _ = stream.read(&mut [0; 1024]).await;
+                    let status = if number < failures { 503 } else { 200 };
+                    let _ =
+                        stream.write_all(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
+                }
+            });
+            let endpoint = serde_json::json!({"address": "127.0.0.1", "ports": {"80": port}, "workload": "shop/db", "ready": true});
+            let service = LocalService {
+                endpoints: Arc::from([serde_json::from_value(endpoint).expect("an endpoint")]),
+                health: Some(Arc::new(HealthCheck { path: Some("/".into()), ..CHECK })),
+                ..LocalService::default()
+            };
+            let services = OrdMap::unit("shop/db".parse().expect("valid"), service);
+            let (_source, catalog) = watch::channel(Arc::new(LocalCatalog { services, ..LocalCatalog::default() }));
+
+            let (_, health) = crate::probe::start(catalog, Default::default()).await;
+            assert_eq!(health.borrow().passed.as_ref().map(OrdMap::len), Some(usize::from(is_healthy)));
+        }
     }
 }
