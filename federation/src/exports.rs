@@ -54,9 +54,11 @@ pub async fn sync(
             let catalog = catalog.borrow_and_update().clone();
             // Before the founding or the first replicated entry, the registry knows no member at all.
             let known = peers.borrow_and_update().clone();
-            let speaks = export_writer::is_speaker(own, &registry, &known);
             draining = registry.draining_since(&cluster);
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
+            // A saved catalog may be older than the registry's record. A drain does not depend on the catalog.
+            let is_informed = drained || !catalog.freshness.is_saved();
+            let speaks = is_informed && export_writer::is_speaker(own, &registry, &known);
             let offered = if drained { &nothing } else { &catalog };
             let record = registry.exports_of(&cluster);
             // Version 0.2.0 cannot read instance names, so they are exported only once the registry has roles.

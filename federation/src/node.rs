@@ -164,6 +164,14 @@ impl Handle {
         self.0.running_instance().inspect(|instance| instance.quorum.end_pause());
     }
 
+    /// Whether a quorum has confirmed this replica since it started, and it has applied the entries that it received.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        let is_confirmed = self.0.running_instance().is_some_and(|instance| instance.quorum.age().is_some());
+        let status = self.status().borrow().clone();
+        is_confirmed && status.applied >= status.last_log
+    }
+
     /// Returns the replication progress of all replicas.
     #[must_use]
     pub fn replicas(&self) -> Replicas {

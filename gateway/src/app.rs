@@ -35,6 +35,7 @@ use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
 use isthmus_wire::peer::relay_server::RelayServer;
+use isthmus_wire::peer::sibling_server::SiblingServer;
 use path_discovery::PathComponents;
 use peer_tasks::start_peer_tasks;
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -43,13 +44,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
+use crate::catch_up::Knowledge;
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, EastWestTargets};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::paths::{DialBackReceiver, GatewayConnector, Outbound, PathTable, Relay, RelayService};
 use crate::peers::{
-    HealthReporter, HealthService, LinkService, OtherGateways, TrafficService, publish_demand, wait_for_successor,
+    HealthReporter, HealthService, LinkService, OtherGateways, SiblingService, TrafficService, publish_demand,
+    wait_for_successor,
 };
 use crate::plugins::ProgramStore;
 use crate::quotas::Quotas;
@@ -127,7 +130,7 @@ struct RunningGateway {
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
     /// The source of services, which watches the manifests or the Kubernetes API until dropped.
-    _source: ObjectSource,
+    source: ObjectSource,
 }
 
 /// The state that the listeners and tasks share.
@@ -138,6 +141,7 @@ struct GatewayContext {
     quotas: Quotas,
     paths: PathTable,
     sources: SidecarSources,
+    knowledge: watch::Sender<Knowledge>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
@@ -180,14 +184,15 @@ impl RunningGateway {
         let bindings = vip_bindings(&config, &catalog, &shutdown)?;
         let vips = VipListeners::new(plane.clone(), bindings, config.trusted_proxies.clone());
         let sources = SidecarSources::default();
-        let context = GatewayContext { config: config.clone(), view, plane, quotas, paths, sources, tasks, shutdown };
+        let knowledge = watch::Sender::new(Knowledge::Incomplete);
+        let context = GatewayContext { config, view, plane, quotas, paths, sources, knowledge, tasks, shutdown };
         context.spawn(context.quotas.clone().report_own_usage(context.plane.clone()));
         let bound = [east_west.local_addr(), control.local_addr()];
         let PathComponents { relay, dialed, outbound } =
             context.start_path_discovery((&member, &handle), &peers, connector, bound, pod.as_ref())?;
         let replicating = handle.clone();
         let state = AdminState {
-            config: config.clone(),
+            config: context.config.clone(),
             snapshots: context.view.clone(),
             registry: handle.registry(),
             status: handle.status(),
@@ -202,7 +207,7 @@ impl RunningGateway {
             empty_services: context.plane.empty_services().clone(),
             attached: rotation.attached().clone(),
             live: Live::default(),
-            others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone(), peers.clone())),
+            others: Some(OtherGateways::new(handle.clone(), member.node, handle.cluster().clone(), peers.clone())),
             plaintext: PlaintextTracker::default(),
             fetched,
             plugins: context.plane.plugins().states(),
@@ -214,15 +219,16 @@ impl RunningGateway {
         };
         own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
         context.serve_gateways(east_west, (relay, dialed), &replica, &state);
+        context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
+        context.start_catch_up(member.node, &handle, &source, &state).wait_for_first_answers().await;
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
         }
-        context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
         context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
         context.serve_operators(admin, state.clone(), metrics).await?;
         context.announce();
-        Ok(Self { replica, context, state, outbound, leaving, _source: source })
+        Ok(Self { replica, context, state, outbound, leaving, source })
     }
 
     /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.
@@ -242,6 +248,7 @@ impl RunningGateway {
     async fn finish(self) {
         let GatewayContext { config, plane, tasks, shutdown, .. } = self.context;
         shutdown.cancelled().await;
+        self.source.save().await;
         tasks.close();
         if tokio::time::timeout(config.drain, tasks.wait()).await.is_err() {
             tracing::info!("requests that are still open are dropped");
@@ -288,6 +295,11 @@ impl GatewayContext {
         let routes = replica.gateway_services().add_service(health).add_service(traffic);
         let routes = routes.add_service(LinkServer::new(LinkService::default())).add_service(relays);
         let routes = routes.add_service(DiagnosisServer::new(DiagnosisService(state.clone())));
+        let routes = routes.add_service(SiblingServer::new(SiblingService {
+            cluster: self.config.cluster.clone(),
+            source: state.source.clone(),
+            shutdown: self.shutdown.clone(),
+        }));
         let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &self.tasks, self.shutdown.clone());
         let newcomer_server = serve::start(
             replica.join_services(),
@@ -326,6 +338,7 @@ impl GatewayContext {
             view: self.view.clone(),
             peers: state.peers.clone(),
             unusable_secrets,
+            knowledge: self.knowledge.subscribe(),
             fetch_problems: state.fetched.problems.clone(),
             ingress: self.config.ingress.as_ref().map(|ingress| ingress.gateway.clone()),
             objects: Arc::new(self.config.objects.clone()),
@@ -354,6 +367,7 @@ impl GatewayContext {
             users: users.unwrap_or_default(),
             registry: state.registry.clone(),
             view: self.view.clone(),
+            knowledge: self.knowledge.subscribe(),
             attached: rotation.attached().clone(),
             sources: self.sources.clone(),
             reviewer: state.pod.as_ref().map(|pod| pod.reviewer(&self.config.site().trust_domain())),

@@ -63,6 +63,7 @@ pub(crate) use webhook::NOT_JOINED;
 pub use webhook::{Injector, POD_BYTES_MAX};
 
 use crate::control::review::Reviewer;
+use crate::state_file::StateFile;
 
 /// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn only at that moment that
 /// its pod is terminating, and need most of this time to stop sending it connections. Without open requests, the
@@ -127,7 +128,9 @@ impl InPod {
             let following = external_address::poll_external_hosts(client.clone(), pod.node_ip, publish);
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         }
-        let (addresses, siblings) = watch::channel(Arc::default());
+        let file = StateFile::new(&config.data_dir, siblings::FILE);
+        let (addresses, siblings) = watch::channel(Arc::new(file.load()));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(siblings::save_changes(siblings.clone(), file)));
         let (ready, ready_siblings) = watch::channel(Arc::default());
         let port = config.listen.east_west.port();
         let following = siblings::follow(client.clone(), pod.name.clone(), port, addresses, ready);

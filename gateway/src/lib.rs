@@ -4,7 +4,7 @@
 //!
 //! | layer | contents |
 //! | --- | --- |
-//! | `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `warnings` | downloads, signals, and shared tables |
+//! | `catch_up`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
 //! | `ingress`, `probe`, `vips` | listeners for clients without a sidecar; checks of local endpoints |
 //! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
 //! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health streams |
@@ -19,6 +19,7 @@
 pub mod admin;
 pub mod app;
 mod backups;
+mod catch_up;
 pub mod control;
 mod dashboard;
 mod east_west;
@@ -44,6 +45,7 @@ pub mod sidecars;
 #[path = "../../tests/calls/mod.rs"]
 mod simulation;
 pub mod state;
+mod state_file;
 pub mod telemetry;
 mod token_keys;
 pub mod vips;

@@ -47,6 +47,7 @@ mod rotation;
 mod routes;
 mod routine;
 mod rows;
+mod saved_catalog;
 mod sidecars;
 mod steering;
 mod takeover;

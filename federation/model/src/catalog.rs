@@ -25,6 +25,8 @@ use crate::rules::telemetry::Telemetry;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
 use crate::service::headless::EXPORTED_INSTANCES_MAX;
 use crate::service::{AppProtocol, Export, LocalService, ServicePort};
+use crate::value::freshness::CatalogFreshness;
+use crate::value::time::UnixMillis;
 
 /// A cluster's services and rules, as read from its source (manifests or the API server).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +79,9 @@ pub struct LocalCatalog {
     /// The namespaces and service imports of a Kubernetes cluster; `None` without Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imports: Option<Imports>,
+    /// Whether this is a saved copy.
+    #[serde(default)]
+    pub freshness: CatalogFreshness,
 }
 
 /// The state that a Kubernetes cluster has for importing services of the federation.
@@ -108,6 +113,12 @@ pub struct Import {
 }
 
 impl LocalCatalog {
+    /// Returns a copy that is marked as saved at `now`. The copy of a copy keeps its time.
+    #[must_use]
+    pub fn saved_copy(&self, now: UnixMillis) -> Self {
+        Self { freshness: CatalogFreshness::SavedAt(self.freshness.saved_at().unwrap_or(now)), ..self.clone() }
+    }
+
     /// Whether any of the selectors can match something in the cluster. Selectors of namespaces and workloads always
     /// can, because a namespace can have workloads that no Service names.
     #[must_use]

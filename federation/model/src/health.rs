@@ -13,6 +13,7 @@ use crate::registry::node::NodeId;
 use crate::service::headless::NamedInstances;
 use crate::service::selection::{SidecarGroups, Variants};
 use crate::service::{Capacity, CheckKey, ReportedServers};
+use crate::value::freshness::CatalogFreshness;
 use crate::value::time::UnixMillis;
 
 /// Whether a remote gateway answers.
@@ -35,9 +36,12 @@ pub struct PeerHealth {
     pub reach: Reach,
     /// The time of its last message.
     pub heard_at: Option<UnixMillis>,
-    /// Whether it last reported that it has no contact with a registry quorum, and so cannot write to the registry.
+    /// Whether it last reported that it cannot write exports: it has no quorum, or runs from a saved catalog.
     #[serde(default)]
     pub stale: bool,
+    /// The freshness of the catalog from which it reports.
+    #[serde(default)]
+    pub catalog: CatalogFreshness,
     /// Whether the gateway at the peer's address belongs to a separately founded federation.
     #[serde(default)]
     pub is_foreign: bool,

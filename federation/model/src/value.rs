@@ -2,6 +2,7 @@
 
 pub mod blob;
 pub mod digest;
+pub mod freshness;
 pub mod map;
 pub mod round_trip;
 pub mod time;

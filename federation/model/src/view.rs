@@ -40,6 +40,7 @@ use crate::service::headless::{NamedInstance, NamedInstances};
 use crate::service::selection::{SidecarGroups, SidecarId, Variants};
 use crate::service::{AppProtocol, Capacity, ClusterTrust, ReportedServers, ServicePort};
 use crate::value::digest::Digest;
+use crate::value::freshness::CatalogFreshness;
 use crate::value::time::UnixMillis;
 
 pub use build::ViewSources;
@@ -136,6 +137,8 @@ pub struct View {
     pub coverage: Coverage,
     /// The registry's leader, and the staleness of the replicated state.
     pub agreement: ReplicaFreshness,
+    /// The freshness of the local catalog. Set only on gateways.
+    pub catalog: CatalogFreshness,
     /// The routes of the ingress in `gateway.yaml`. Set only on gateways.
     pub routes: RouteTable,
     /// The ports of Gateway objects. Set only on gateways.
@@ -196,6 +199,7 @@ impl View {
             offered_servers: OrdMap::new(),
             coverage,
             agreement: ReplicaFreshness::default(),
+            catalog: CatalogFreshness::Current,
             routes: RouteTable::default(),
             ingress_ports: IngressPorts::default(),
             outside: ExternalHosts::default(),

@@ -22,6 +22,7 @@ use isthmus_model::service::{
     Capacity, ENDPOINTS_PER_SERVICE_MAX, IDENTITIES_PER_EXPORT_MAX, ReportedServer, ReportedServers,
     SERVERS_PER_CLUSTER_MAX,
 };
+use isthmus_model::value::freshness::CatalogFreshness;
 use isthmus_model::value::map::{DiffItem, OrdMap, key};
 use isthmus_model::value::time::UnixMillis;
 
@@ -154,6 +155,7 @@ pub fn apply_peer_update(
         reach: Reach::Up,
         heard_at: Some(heard_at),
         stale,
+        catalog: update.catalog_saved_at.map(UnixMillis).map(CatalogFreshness::SavedAt).unwrap_or_default(),
         services,
         instances,
         variants,

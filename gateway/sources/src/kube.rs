@@ -12,7 +12,6 @@ mod metadata;
 mod named;
 mod overflow;
 mod route_hosts;
-mod saved;
 mod survey;
 mod watch;
 
@@ -37,10 +36,8 @@ use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::ingress::{CaBundleRef, IngressGateway};
 use isthmus_model::rules::traffic::TrafficPolicy;
 use kube::Client;
-use saved::Saved;
 pub use survey::{ClusterSurvey, Remark};
 use tokio::sync::{mpsc, watch as channel};
-use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use watch::{CHANGES_MAX, CUSTOM, KubeWatcher, READ_WITHIN};
@@ -49,6 +46,7 @@ pub use watch::{Pauses, SIDECAR_LABEL};
 use crate::catalog::{is_limited, is_processed, needs_grant};
 use crate::object::ObjectKey;
 use crate::object::{ObjectKind, ReadOptions};
+use crate::saved::FallbackCatalog;
 use crate::scan::Scan;
 use crate::source::{ObjectSource, SourceError, SourceState};
 
@@ -71,15 +69,16 @@ impl ObjectSource {
         let cluster = KubeCluster::for_controller(READ_WITHIN).map_err(unusable)?;
         tracing::info!(server = %cluster.url(), "reading services from the Kubernetes API");
         let client = cluster.client().await.map_err(unusable)?;
-        let (stop, saved) = (CancellationToken::new(), Saved::new(file));
+        let stop = CancellationToken::new();
         // Also stops the watches if this future is dropped while it waits.
         let guard = stop.clone().drop_guard();
-        let before = saved.load().unwrap_or_default();
+        let fallback = FallbackCatalog::load(file);
+        let before = fallback.catalog.borrow().clone();
         let mut following = Following::start(client, options, &before, &stop);
         let first = following.first(before).await;
         let (publisher, state) = channel::channel(Arc::new(SourceState::first(first)));
-        tokio::spawn(stop.run_until_cancelled_owned(following.publish(saved, publisher)));
-        Ok(Self::new(state, guard))
+        tokio::spawn(stop.run_until_cancelled_owned(following.publish(fallback.clone(), publisher)));
+        Ok(Self::new(state, Some(fallback), guard))
     }
 }
 
@@ -238,30 +237,32 @@ impl Following {
     }
 
     /// Publishes the catalog whenever it changes. The saved catalog stays until every kind has been listed.
-    async fn publish(mut self, mut saved: Saved, publisher: channel::Sender<Arc<SourceState>>) {
+    async fn publish(mut self, fallback: FallbackCatalog, publisher: channel::Sender<Arc<SourceState>>) {
         let mut save = interval(SAVE_EVERY);
+        let mut copies = fallback.catalog.subscribe();
         loop {
             let is_listed = self.awaited.is_empty();
-            let catalog = if is_listed { self.index.catalog() } else { publisher.borrow().catalog.clone() };
+            let catalog = if is_listed { self.index.catalog() } else { copies.borrow_and_update().clone() };
+            if is_listed && copies.borrow().freshness.is_saved() {
+                // Free the memory of the copy.
+                fallback.catalog.send_replace(Arc::default());
+            }
             let instances = [
                 WatchedResource::Objects(ObjectKind::Service),
                 WatchedResource::Objects(ObjectKind::EndpointSlice),
                 WatchedResource::Pods,
             ];
             let is_stale = !is_listed || instances.into_iter().any(|watched| self.index.is_failing(watched));
-            let scan = Scan { catalog, problems: self.index.problems(), files: 0, is_stale };
+            if is_stale != publisher.borrow().stale_since.is_some() {
+                // A gateway that crashes during an outage of the API then starts with all that it knew.
+                save.reset_immediately();
+            }
+            let scan = Scan { catalog: catalog.clone(), problems: self.index.problems(), files: 0, is_stale };
             SourceState::publish(&publisher, scan);
             tokio::select! {
                 gathered = self.gather() => if !gathered { return },
-                _ = save.tick(), if is_listed => {
-                    let catalog = self.index.catalog();
-                    let saving = spawn_blocking(move || {
-                        saved.save(&catalog);
-                        saved
-                    });
-                    let Ok(returned) = saving.await else { return };
-                    saved = returned;
-                }
+                _ = copies.changed(), if !is_listed => {}
+                _ = save.tick() => fallback.save(catalog).await,
             }
         }
     }

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
 use crate::problem::{Problem, ProblemSeverity};
+use crate::saved::FallbackCatalog;
 use crate::scan::Scan;
 
 /// The most problems that one change adds to the log; the list itself is in the state.
@@ -19,12 +20,31 @@ const PROBLEMS_LOGGED_MAX: usize = 50;
 #[derive(Debug)]
 pub struct ObjectSource {
     state: watch::Receiver<Arc<SourceState>>,
+    fallback: Option<FallbackCatalog>,
     _stop: DropGuard,
 }
 
 impl ObjectSource {
-    pub(crate) fn new(state: watch::Receiver<Arc<SourceState>>, stop: DropGuard) -> Self {
-        Self { state, _stop: stop }
+    pub(crate) fn new(
+        state: watch::Receiver<Arc<SourceState>>,
+        fallback: Option<FallbackCatalog>,
+        stop: DropGuard,
+    ) -> Self {
+        Self { state, fallback, _stop: stop }
+    }
+
+    /// Returns the catalog that stands in for the Kubernetes API; `None` for a directory.
+    #[must_use]
+    pub fn fallback(&self) -> Option<FallbackCatalog> {
+        self.fallback.clone()
+    }
+
+    /// Saves the catalog of the Kubernetes API for the next start.
+    pub async fn save(&self) {
+        if let Some(fallback) = &self.fallback {
+            let catalog = self.state.borrow().catalog.clone();
+            fallback.save(catalog).await;
+        }
     }
 
     /// Returns a receiver of the state. It is marked as changed only when the catalog or the problems change.

@@ -58,7 +58,7 @@ impl ObjectSource {
         let (publisher, state) = watch::channel(Arc::new(SourceState::first(scan)));
         let stop = CancellationToken::new();
         tokio::spawn(scan_on_events(scanner, happened, publisher, stop.clone()));
-        Ok(Self::new(state, stop.drop_guard()))
+        Ok(Self::new(state, None, stop.drop_guard()))
     }
 }
 

@@ -7,14 +7,18 @@ use isthmus_federation::{Handle, addresses, exports, signing};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::node::NodeId;
+use isthmus_sources::ObjectSource;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::GatewayContext;
 use super::inputs::SharedWatch;
+use crate::catch_up::CatchUp;
 use crate::paths::PathTable;
-use crate::peers::{PeerWatcher, adopt_voters_reports, notify_when_leader_is_down};
+use crate::peers::{PeerWatcher, adopt_voters_reports, copy_catalog, notify_when_leader_is_down};
 use crate::quotas::Quotas;
+use crate::state::AdminState;
 
 /// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
 /// and the peers' health.
@@ -45,4 +49,22 @@ pub(super) fn start_peer_tasks(
     let declared = config.declare.clone().map(|declare| declare.0);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
     (quotas, peers)
+}
+
+impl GatewayContext {
+    /// Starts the tasks that copy missing state from siblings, and that track this gateway's knowledge.
+    pub(super) fn start_catch_up(
+        &self,
+        own: NodeId,
+        replica: &Handle,
+        source: &ObjectSource,
+        state: &AdminState,
+    ) -> CatchUp {
+        let catch_up = CatchUp { own, replica: replica.clone(), view: self.view.clone(), peers: state.peers.clone() };
+        if let Some(fallback) = source.fallback() {
+            self.spawn(copy_catalog(catch_up.clone(), fallback));
+        }
+        self.spawn(catch_up.clone().publish(self.knowledge.clone()));
+        catch_up
+    }
 }

@@ -1,11 +1,13 @@
 //! A sidecar's control stream: authentication, certificates and view updates.
 
+mod handover;
 mod hello;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use handover::Handover;
 use hello::authenticate_client;
 use isthmus_config::Users;
 use isthmus_federation::caller::{self, CallerState};
@@ -36,6 +38,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::credential::{PresentedCredential, SidecarCredential};
 use super::review::Reviewer;
 use super::{module, observe};
+use crate::catch_up::Knowledge;
 use crate::live::Live;
 use crate::plugins::ProgramStore;
 use crate::quotas::{PlaneId, Quotas};
@@ -66,6 +69,8 @@ pub struct ControlContext {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The view, of which each sidecar gets its part.
     pub view: watch::Receiver<Arc<View>>,
+    /// Whether that view may replace the one that a sidecar has.
+    pub(crate) knowledge: watch::Receiver<Knowledge>,
     /// The attached sidecars.
     pub attached: SidecarTracker,
     /// The source addresses of the attached sidecars.
@@ -304,6 +309,20 @@ async fn read_hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Stat
     }
 }
 
+/// Returns the parts of the view that a sidecar gets without asking.
+fn first_subscriptions(hello: &Hello, own_address: IpAddr, identity: &SpiffeId) -> Asked {
+    Asked {
+        own_address: Some(own_address),
+        // This address needs no verification: it only adds policies, and services of the workload's own namespace, to
+        // the view.
+        second_address: hello.second_address.parse().ok(),
+        workload: identity.as_workload().cloned(),
+        rules_form: hello.rules_form,
+        external_hosts: hello.external_hosts,
+        ..Asked::default()
+    }
+}
+
 /// The client of a connection.
 struct ControlPeer {
     presented: PresentedCredential,
@@ -328,6 +347,8 @@ async fn serve(
         PresentedCredential::Certificate(presented) => Some(presented.not_after()),
         PresentedCredential::Nothing | PresentedCredential::Former(_) | PresentedCredential::User(_) => None,
     };
+    let handover = Handover::new(inputs.knowledge.clone(), &hello, &presented);
+    handover.admit()?;
     let (workload, credential) = authenticate_client(&inputs, &hello, presented, own_address, address).await?;
     proof.record_authorized();
     inputs.refused.remove(own_address);
@@ -355,16 +376,7 @@ async fn serve(
         observe_ticket: ticket.0.to_vec(),
     };
     send(outgoing, ToSidecar::Welcome(welcome)).await?;
-    let asked = Asked {
-        own_address: Some(own_address),
-        // This address needs no verification: it only adds policies, and services of the workload's own namespace, to
-        // the view.
-        second_address: hello.second_address.parse().ok(),
-        workload: identity.as_workload().cloned(),
-        rules_form: hello.rules_form,
-        external_hosts: hello.external_hosts,
-        ..Asked::default()
-    };
+    let asked = first_subscriptions(&hello, own_address, &identity);
     let coverage = Coverage::Partial { absent: Default::default(), absent_addresses: Default::default() };
     let session = SidecarSession {
         registration,
@@ -383,7 +395,7 @@ async fn serve(
     };
     let detached = session.registration.detach_token();
     tokio::select! {
-        ended = session.run(incoming, outgoing) => ended,
+        ended = handover.supervise(Box::pin(session.run(incoming, outgoing))) => ended,
         // Detaching here also works while `run` is blocked on a sidecar that does not read.
         () = detached.cancelled() => Err(Status::aborted("the sidecar did not switch to the new root CA in time: attach again")),
     }

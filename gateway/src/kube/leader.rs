@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::lease::Tenure;
 use super::{InPod, LastFailure, UnusableSecrets};
+use crate::catch_up::{Knowledge, wait_for_knowledge};
 use crate::fetch::problems::FetchProblems;
 
 /// The chart's Service that owns the objects which gateways create in their namespace.
@@ -43,6 +44,8 @@ pub struct LeaderInputs {
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The view built from both.
     pub view: watch::Receiver<Arc<View>>,
+    /// Whether this gateway knows enough to write.
+    pub(crate) knowledge: watch::Receiver<Knowledge>,
     /// The Secrets of Gateways whose certificates cannot be used.
     pub unusable_secrets: watch::Receiver<Arc<UnusableSecrets>>,
     /// Objects that refer to something which cannot be fetched.
@@ -63,6 +66,16 @@ impl InPod {
     /// Writes the cluster's objects whenever this gateway holds the Lease. Returns when the senders of `inputs` are
     /// dropped.
     pub async fn lead(self, inputs: LeaderInputs) {
+        loop {
+            wait_for_knowledge(&inputs.knowledge, Knowledge::Sufficient).await;
+            tokio::select! {
+                () = Box::pin(self.campaign_and_write(&inputs)) => return,
+                () = wait_for_knowledge(&inputs.knowledge, Knowledge::BehindSibling) => {}
+            }
+        }
+    }
+
+    async fn campaign_and_write(&self, inputs: &LeaderInputs) {
         let unreachable = self.find_unreachable(inputs.cluster.clone(), inputs.registry.clone(), inputs.peers.clone());
         let mut tenure = Tenure::campaign(self.clone(), unreachable.clone());
         loop {
@@ -72,15 +85,25 @@ impl InPod {
                 biased;
                 () = tenure.ends() => tracing::info!("this gateway does not hold the Lease any more"),
                 () = self.write_imports(inputs.clone(), unreachable.clone()) => return,
-                () = self.report_exports(inputs.clone()) => return,
-                _ = select_all(RouteKind::GATEWAY_API.map(|kind| Box::pin(self.report_routes(kind, inputs.clone())))) => return,
-                () = self.report_policies(inputs.clone()) => return,
-                () = self.report_gateways(inputs.clone()) => return,
+                () = self.report_objects(inputs) => return,
                 () = self.write_properties(inputs.clone()) => return,
                 () = self.keep_certificate() => {}
-                () = self.reconcile_scale_down(&inputs) => {}
+                () = self.reconcile_scale_down(inputs) => {}
                 () = self.configure_dns(), if inputs.configures_dns => {}
             }
+        }
+    }
+
+    /// Writes the status of objects, once they are listed: a saved catalog may describe their earlier versions.
+    async fn report_objects(&self, inputs: &LeaderInputs) {
+        if inputs.view.clone().wait_for(|view| !view.catalog.is_saved()).await.is_err() {
+            return;
+        }
+        tokio::select! {
+            () = self.report_exports(inputs.clone()) => {}
+            _ = select_all(RouteKind::GATEWAY_API.map(|kind| Box::pin(self.report_routes(kind, inputs.clone())))) => {}
+            () = self.report_policies(inputs.clone()) => {}
+            () = self.report_gateways(inputs.clone()) => {}
         }
     }
 

@@ -22,7 +22,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::paths::publish_if_changed;
+use crate::state_file::StateFile;
 
+/// The file with the siblings' addresses, by which a gateway finds them if it starts without the API server.
+pub(super) const FILE: &str = "siblings.json";
 /// The pod condition for liveness checks: another gateway sets it to `Unknown`, and the pod's gateway sets it back to
 /// `True`.
 const PRESENT_CONDITION: &str = "isthmus.dev/Present";
@@ -44,7 +47,9 @@ pub(super) async fn follow(
     let config = watcher::Config::default().labels(GATEWAY_PODS);
     let pods = Api::<Pod>::namespaced(client, NAMESPACE);
     let mut events = pin!(watch_pods(pods.clone(), config).backoff(Pauses::default()));
-    let (mut known, mut listed) = (BTreeMap::new(), BTreeMap::new());
+    let saved = addresses.borrow().clone();
+    let mut known: BTreeMap<_, _> = saved.iter().map(|(name, address)| (name.clone(), (*address, false))).collect();
+    let mut listed = BTreeMap::new();
     while let Some(event) = events.next().await {
         if let Ok(Event::InitApply(pod) | Event::Apply(pod)) = &event
             && name(pod).as_ref() == Some(&own)
@@ -70,6 +75,14 @@ pub(super) async fn follow(
         publish_if_changed(&addresses, next);
         let next = known.values().filter(|(_, is_ready)| *is_ready).map(|(address, _)| *address).collect();
         publish_if_changed(&ready, next);
+    }
+}
+
+/// Saves the siblings' addresses whenever they change.
+pub(super) async fn save_changes(mut addresses: watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>, file: StateFile) {
+    while addresses.changed().await.is_ok() {
+        let current = addresses.borrow_and_update().clone();
+        file.save(current).await;
     }
 }
 

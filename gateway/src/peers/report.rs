@@ -14,6 +14,7 @@ use isthmus_model::service::selection::{
     SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
 };
 use isthmus_model::service::{Capacity, SERVERS_PER_CLUSTER_MAX};
+use isthmus_model::value::freshness::CatalogFreshness;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
@@ -48,19 +49,21 @@ const USES_LIMITS_TTL: Duration = Duration::from_secs(600);
 pub(crate) struct OwnReport {
     pub(super) offered: ExportedHealth,
     pub(super) stale: bool,
+    pub(super) catalog: CatalogFreshness,
     pub(super) activity: Activity,
     pub(super) summary: Option<SignedSummary>,
 }
 
 /// Adds the fields that every update has.
-pub(super) fn with_common_fields(change: HealthUpdate, activity: Activity) -> HealthUpdate {
+pub(super) fn with_common_fields(change: HealthUpdate, report: &OwnReport) -> HealthUpdate {
     let clock = UnixMillis::from(SystemTime::now()).0;
     HealthUpdate {
         protocol: LATEST,
         keeps_clients: true,
         knows_sidecars: true,
         clock,
-        activity: Some(activity),
+        activity: Some(report.activity),
+        catalog_saved_at: report.catalog.saved_at().map(|at| at.0),
         ..change
     }
 }
@@ -128,6 +131,7 @@ impl HealthReporter {
         let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
         let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
         let is_urgent = activity != last.report.activity
+            || view.catalog.is_saved() != last.report.catalog.is_saved()
             || renewals != last.renewals
             || now.since(last.at).max(last.at.since(now)) >= last.renew_after
             // Sign again when the federation has doubled: a new gateway signs its first summary before it knows the
@@ -143,7 +147,8 @@ impl HealthReporter {
         }
         let mut report = OwnReport {
             offered,
-            stale: view.agreement.stale_since.is_some(),
+            stale: view.agreement.stale_since.is_some() || view.catalog.is_saved(),
+            catalog: view.catalog,
             activity,
             summary: last.report.summary.clone(),
         };
@@ -157,7 +162,7 @@ impl HealthReporter {
     fn sign_summary(&self, report: &OwnReport, expires_at: UnixMillis) -> Option<SignedSummary> {
         let key = self.identity.key().filter(|_| report.offered.services.len() <= SUMMARY_SERVICES_MAX)?;
         summary::encode_signed(
-            &with_common_fields(health::full_update(&report.offered), report.activity),
+            &with_common_fields(health::full_update(&report.offered), report),
             expires_at,
             key.public(),
             |text| key.sign(text).ok(),

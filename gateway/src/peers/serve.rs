@@ -131,7 +131,7 @@ impl HealthService {
                 .filter(|_| !is_outdated),
             ..with_common_fields(
                 health::delta_update(&sent.report.offered, &report.offered).unwrap_or_else(health::heartbeat),
-                report.activity,
+                &report,
             )
         };
         *sent = WatcherState {

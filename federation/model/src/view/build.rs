@@ -88,6 +88,7 @@ impl ViewSources {
             control_ports: self.control_ports(),
             clusters,
             agreement: self.agreement.clone(),
+            catalog: self.catalog.freshness,
             routes: self.ingress_routes(),
             ingress_ports: super::ingress::ingress_ports(&self.catalog),
             outside,
@@ -311,11 +312,14 @@ impl ViewSources {
         Members { addresses: subset.addresses.clone(), elsewhere: elsewhere.collect(), traffic: subset.traffic.clone() }
     }
 
-    /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable.
+    /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable. Of
+    /// these, only the reports from the freshest catalog count.
     pub(super) fn health_reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
         let is_up = cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
         let known = cluster.gateways.keys().filter_map(|id| self.peers.get(id));
-        known.filter(move |peer| peer.heard_at.is_some() && (peer.reach == Reach::Up || !is_up))
+        let reports = known.filter(move |peer| peer.heard_at.is_some() && (peer.reach == Reach::Up || !is_up));
+        let freshest = reports.clone().map(|peer| peer.catalog).max();
+        reports.filter(move |peer| Some(peer.catalog) == freshest)
     }
 
     /// The variants that another cluster reports. Its gateways agree unless one lags behind, so the report with the
@@ -337,7 +341,9 @@ impl ViewSources {
         // the fewest losses do, because a gateway without a history takes starting instances for lost.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
         let rank = |Capacity { ready, total }| (ready, total > 0, Reverse(total));
-        let peer = self.health_reports(cluster).max_by_key(|peer| rank(capacity_at(peer)));
+        // A saved catalog may be older than the export, so its silence does not mean that no instance is ready.
+        let knows_service = |peer: &&PeerHealth| !peer.catalog.is_saved() || peer.services.contains_key(name);
+        let peer = self.health_reports(cluster).filter(knows_service).max_by_key(|peer| rank(capacity_at(peer)));
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
         // A standby's first instance must be callable without a quorum, so the cluster's own reports add identities to
         // its committed export. The cluster could write the same ones to the registry.

@@ -83,6 +83,7 @@ impl<'a> SourcesChange<'a> {
             epoch: registry.epoch(),
             clusters: self.current_clusters(),
             agreement: self.now.agreement.clone(),
+            catalog: self.now.catalog.freshness,
             is_evacuated: self.now.is_evacuated(),
             draining: registry.draining_since(&site.cluster),
             ..self.view.clone()
@@ -293,7 +294,7 @@ impl<'a> SourcesChange<'a> {
             let reported = |peer: Option<&'a PeerHealth>| peer.filter(|peer| peer.heard_at.is_some());
             match (reported(was), reported(is)) {
                 (None, None) => {}
-                (Some(was), Some(is)) => {
+                (Some(was), Some(is)) if was.catalog == is.catalog => {
                     let names = was.services.diff(&is.services).map(key);
                     let names = names.chain(was.instances.diff(&is.instances).map(key));
                     let names = names.chain(was.variants.diff(&is.variants).map(key));
@@ -301,7 +302,7 @@ impl<'a> SourcesChange<'a> {
                     let names = names.chain(was.servers.diff(&is.servers).map(key));
                     touched.extend(names.filter(|name| offered.contains_key(*name)));
                 }
-                (None, Some(_)) | (Some(_), None) => touched.extend(offered.keys()),
+                _ => touched.extend(offered.keys()),
             }
         }
     }

@@ -2,6 +2,7 @@
 
 mod incremental;
 mod instances;
+mod saved_catalogs;
 mod servers;
 
 use std::collections::BTreeMap;

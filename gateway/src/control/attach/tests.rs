@@ -76,6 +76,7 @@ impl TestServer {
             users,
             registry: agreed,
             view: watched,
+            knowledge: watch::channel(Knowledge::Sufficient).1,
             attached: attached.clone(),
             reviewer: None,
             refused: RefusedSidecars::default(),

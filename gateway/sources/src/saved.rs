@@ -4,34 +4,67 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use isthmus_model::catalog::LocalCatalog;
+use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
+
+/// The catalog that is used until the API server has listed all kinds, and its file. Clones share them.
+#[derive(Clone, Debug)]
+pub struct FallbackCatalog {
+    file: Arc<Mutex<Saved>>,
+    pub(crate) catalog: watch::Sender<Arc<LocalCatalog>>,
+}
+
+impl FallbackCatalog {
+    pub(crate) fn load(file: PathBuf) -> Self {
+        let saved = Saved::new(file);
+        let catalog = watch::Sender::new(saved.load().unwrap_or_default());
+        Self { file: Arc::new(Mutex::new(saved)), catalog }
+    }
+
+    /// Uses another gateway's fresher catalog instead of the file's.
+    pub fn replace(&self, catalog: &LocalCatalog) {
+        self.catalog.send_replace(Arc::new(catalog.saved_copy(SystemTime::now().into())));
+    }
+
+    /// Saves `catalog` for the next start.
+    pub(crate) async fn save(&self, catalog: Arc<LocalCatalog>) {
+        let mut file = self.file.clone().lock_owned().await;
+        // A failed write is logged where it happens.
+        let _ = spawn_blocking(move || file.save(&catalog)).await;
+    }
+}
 
 /// The file, and the catalog last written to it.
 #[derive(Debug)]
-pub(super) struct Saved {
+struct Saved {
     file: PathBuf,
     written: Option<Arc<LocalCatalog>>,
 }
 
 impl Saved {
-    pub(super) fn new(file: PathBuf) -> Self {
+    fn new(file: PathBuf) -> Self {
         Self { file, written: None }
     }
 
     /// Reads the saved catalog. `None` if there is no file, or if this version cannot read it.
-    pub(super) fn load(&self) -> Option<Arc<LocalCatalog>> {
+    fn load(&self) -> Option<Arc<LocalCatalog>> {
         let read = fs::read(&self.file).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
         let failed = |error: &io::Error| tracing::debug!(%error, file = %self.file.display(), "no saved catalog");
-        read.inspect_err(failed).ok().map(Arc::new)
+        let catalog: LocalCatalog = read.inspect_err(failed).ok()?;
+        // A file of version 0.4.0 does not contain its time.
+        let modified = fs::metadata(&self.file).and_then(|file| file.modified()).unwrap_or(UNIX_EPOCH);
+        Some(Arc::new(catalog.saved_copy(modified.into())))
     }
 
     /// Writes the catalog, unless the file already contains it.
-    pub(super) fn save(&mut self, catalog: &Arc<LocalCatalog>) {
+    fn save(&mut self, catalog: &Arc<LocalCatalog>) {
         if self.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, catalog)) {
             return;
         }
-        match write(&self.file, catalog) {
+        match write(&self.file, &catalog.saved_copy(SystemTime::now().into())) {
             Ok(()) => self.written = Some(catalog.clone()),
             Err(error) => tracing::warn!(%error, file = %self.file.display(), "cannot save the catalog"),
         }
@@ -90,7 +123,14 @@ spec: {action: DENY, rules: [{to: [{operation: {paths: [/admin]}}]}]}
         let file = directory.path().join("catalog.json");
         assert!(Saved::new(file.clone()).load().is_none());
         Saved::new(file.clone()).save(&catalog);
-        assert_eq!(Saved::new(file.clone()).load(), Some(catalog));
+        let loaded = Saved::new(file.clone()).load().expect("saved");
+        assert_eq!(*loaded, catalog.saved_copy(loaded.freshness.saved_at().expect("a copy")));
+
+        let mut of_earlier_version = serde_json::to_value(&*catalog).expect("JSON");
+        of_earlier_version.as_object_mut().expect("an object").remove("freshness");
+        fs::write(&file, of_earlier_version.to_string()).expect("written");
+        assert!(Saved::new(file.clone()).load().is_some_and(|loaded| loaded.freshness.is_saved()));
+
         fs::write(&file, "{\"services\": 1}").expect("written");
         assert!(Saved::new(file).load().is_none());
     }
