@@ -297,6 +297,7 @@ impl GatewayContext {
         let routes = routes.add_service(DiagnosisServer::new(DiagnosisService(state.clone())));
         let routes = routes.add_service(SiblingServer::new(SiblingService {
             cluster: self.config.cluster.clone(),
+            token_keys: state.fetched.token_keys.clone(),
             source: state.source.clone(),
             shutdown: self.shutdown.clone(),
         }));

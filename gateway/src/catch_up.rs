@@ -4,6 +4,7 @@
 //! that took this view would forget remote instances and relays, and the Lease's holder would empty EndpointSlices.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use isthmus_federation::Handle;
@@ -41,6 +42,8 @@ pub(crate) struct CatchUp {
     pub(crate) replica: Handle,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) peers: watch::Receiver<Arc<PeerTable>>,
+    /// Whether a request for the siblings' JWT keys has ended.
+    pub(crate) has_asked_for_keys: Arc<AtomicBool>,
 }
 
 /// One reading of that state.
@@ -113,7 +116,9 @@ impl CatchUp {
         let first = self.view.borrow().catalog;
         let is_done = |known: &KnownState| {
             let awaits_catalog = known.view.catalog == first && known.fresher_sibling().is_some();
-            known.has_reports(true) && !awaits_catalog
+            let awaits_keys =
+                !self.has_asked_for_keys.load(Ordering::Relaxed) && known.siblings(Reach::Up).next().is_some();
+            known.has_reports(true) && !awaits_catalog && !awaits_keys
         };
         self.wait_until(FIRST_ANSWERS_WITHIN, is_done).await;
     }

@@ -43,6 +43,8 @@ use crate::fetch::{FetchAllowlist, FetchError, GetError, Outside};
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 /// The timeout for fetching one program.
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
+/// How long a starting gateway waits for the programs of its ingress. It serves nothing meanwhile.
+const FIRST_PROGRAMS_WITHIN: Duration = Duration::from_secs(5);
 /// The limit on the total size of a cluster's programs. The gateway keeps them in memory for its sidecars.
 const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" };
 /// The least size in MiB that a program counts against that limit, also while its length is unknown.
@@ -77,7 +79,7 @@ pub(crate) struct ProgramSources {
 }
 
 /// Starts fetching. Returns the catalog with the SHA-256 of each fetched program filled in, and the programs.
-pub(crate) fn resolved(
+pub(crate) async fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: ProgramSources,
     problems: FetchProblems,
@@ -88,6 +90,7 @@ pub(crate) fn resolved(
     let (digests, lengths) = (FetchCache::new(None), BTreeMap::new());
     let mut fetcher = PluginFetcher { catalog, places, digests, lengths, programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
+    let _ = timeout(FIRST_PROGRAMS_WITHIN, fetcher.fetch_for_ingress(&first)).await;
     let (publish, resolved) = watch::channel(fetcher.resolve(&first, &first));
     let shutdown = shutdown.clone();
     tasks.spawn(async move { shutdown.run_until_cancelled(fetcher.follow(publish)).await });
@@ -156,6 +159,19 @@ struct PluginFetcher {
 }
 
 impl PluginFetcher {
+    /// Fetches until each program of the ingress has arrived or failed. Sidecars need no wait: they keep a running
+    /// plug-in until its successor has started.
+    async fn fetch_for_ingress(&mut self, catalog: &LocalCatalog) {
+        let objects = catalog.plugins.iter().filter(|(_, object)| is_for_ingress(object));
+        let keys: Vec<String> = objects.map(|(name, object)| key(name, object)).collect();
+        self.follow_objects(catalog);
+        while keys.iter().any(|key| self.digests.is_pending(key)) {
+            let event = self.digests.next_event().await;
+            self.handle_event(event);
+            self.follow_objects(catalog);
+        }
+    }
+
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
@@ -170,14 +186,18 @@ impl PluginFetcher {
             });
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
-                event = self.digests.next_event() => match event {
-                    CacheEvent::Due => self.fetch(),
-                    CacheEvent::Fetched(key, Some(error)) => {
-                        tracing::warn!(program = parse_program_key(&key).url, %error, "cannot fetch the program of a plug-in");
-                    }
-                    CacheEvent::Fetched(_, None) => {}
-                }
+                event = self.digests.next_event() => self.handle_event(event),
             }
+        }
+    }
+
+    fn handle_event(&mut self, event: CacheEvent) {
+        match event {
+            CacheEvent::Due => self.fetch(),
+            CacheEvent::Fetched(key, Some(error)) => {
+                tracing::warn!(program = parse_program_key(&key).url, %error, "cannot fetch the program of a plug-in");
+            }
+            CacheEvent::Fetched(_, None) => {}
         }
     }
 

@@ -34,13 +34,16 @@ use crate::paths::PathTable;
 use crate::peers::OtherGateways;
 use crate::plugins::ProgramStore;
 use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarTracker};
+use crate::token_keys::TokenKeys;
 use crate::vips::BoundListeners;
 
-/// The fetched plug-in programs, and the failures to fetch programs or JWT keys. Clones share them.
+/// The fetched plug-in programs and JWT keys, and the failures to fetch them. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Fetched {
     /// The programs of plug-ins.
     pub(crate) programs: ProgramStore,
+    /// The keys of token issuers.
+    pub(crate) token_keys: TokenKeys,
     /// The objects whose resources are missing.
     pub(crate) problems: FetchProblems,
 }

@@ -2,8 +2,13 @@
 //!
 //! Each gateway fetches the keys and its sidecars get them with their view, so that thousands of sidecars do not query
 //! an identity provider.
+//!
+//! The last keys stay while an issuer is down, also over a restart: a gateway saves them, and copies its siblings'.
+
+mod store;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +20,7 @@ use isthmus_model::rules::authentication::{Jwk, JwtRule, Keys, RequestAuthentica
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_sources::{ObjectKind, jwks};
 use serde::Deserialize;
+pub(crate) use store::TokenKeys;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -23,43 +29,71 @@ use tokio_util::task::TaskTracker;
 use crate::fetch::cache::{CacheEvent, FetchCache};
 use crate::fetch::problems::{FetchProblem, FetchProblems};
 use crate::fetch::{ANSWER_WITHIN, FetchAllowlist, FetchError, Outside, text};
+use crate::state_file::StateFile;
 
 /// How often keys are fetched, as in Istio. Issuers publish a new key at least this long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
+/// How long a starting gateway waits for keys that it has not saved. It serves nothing meanwhile.
+const FIRST_KEYS_WITHIN: Duration = Duration::from_secs(3);
+/// The file in the data directory with the last keys.
+const FILE: &str = "token-keys.json";
 /// The largest response, in bytes. The key sets of large providers have 10 KiB.
 const ANSWER_LEN_MAX: usize = 256 * 1024;
 /// The limit on the URLs that a cluster fetches keys from.
 const ISSUERS: SharedLimit = SharedLimit { limit: 1_000, unit: "addresses of keys" };
 
-/// Starts fetching. Returns the catalog with the keys in place of their URLs.
-pub(crate) fn resolved(
+/// Starts fetching, and waits for the first keys. Returns the catalog with the keys in place of their URLs, and the keys.
+pub(crate) async fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
+    data_dir: &Path,
     servers: FetchAllowlist,
     problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> watch::Receiver<Arc<LocalCatalog>> {
+) -> (watch::Receiver<Arc<LocalCatalog>>, TokenKeys) {
+    let keys = TokenKeys::default();
+    let file = StateFile::new(data_dir, FILE);
+    keys.adopt_newer(file.load());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(keys.save_changes(file)));
+
     let issuers = FetchCache::new(Some(FETCH_EVERY));
-    let mut fetcher = JwksFetcher { catalog, issuers, outside: Outside::new(servers), problems };
+    let mut fetcher = JwksFetcher { catalog, issuers, keys: keys.clone(), outside: Outside::new(servers), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
+    let _ = timeout(FIRST_KEYS_WITHIN, fetcher.fetch_missing(&first)).await;
+
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
-    let shutdown = shutdown.clone();
-    tasks.spawn(async move { shutdown.run_until_cancelled(fetcher.follow(publish)).await });
-    resolved
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(fetcher.follow(publish)));
+    (resolved, keys)
 }
 
 struct JwksFetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     issuers: FetchCache<Arc<[Jwk]>>,
+    keys: TokenKeys,
     outside: Outside,
     problems: FetchProblems,
 }
 
 impl JwksFetcher {
+    /// Fetches until each address has keys or has failed.
+    async fn fetch_missing(&mut self, catalog: &LocalCatalog) {
+        let used = used(catalog);
+        self.issuers.follow(&used);
+        while used.iter().any(|(_, address)| self.issuers.is_pending(address) && self.keys.get(address).is_none()) {
+            let event = self.issuers.next_event().await;
+            self.handle_event(event);
+        }
+    }
+
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
+        let mut keys = self.keys.subscribe();
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
             self.issuers.follow(&used(&catalog));
+            // A sibling's keys may arrive before the copy of its catalog that names them.
+            if !catalog.freshness.is_saved() {
+                self.keys.retain(|address| self.issuers.has(address));
+            }
             self.problems.replace(ObjectKind::RequestAuthentication, self.problems_of(&catalog));
             publish.send_if_modified(|known| {
                 let next = self.resolve(&catalog);
@@ -71,13 +105,26 @@ impl JwksFetcher {
             });
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
-                event = self.issuers.next_event() => match event {
-                    CacheEvent::Due => self.fetch(),
-                    CacheEvent::Fetched(address, Some(error)) => {
-                        let keeps = self.issuers.get(&address).map_or(0, |keys| keys.len());
-                        tracing::warn!(address, %error, keeps, "cannot fetch the keys of a token issuer; without any, its tokens are refused");
-                    }
-                    CacheEvent::Fetched(_, None) => {}
+                _ = keys.changed() => {}
+                event = self.issuers.next_event() => self.handle_event(event),
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: CacheEvent) {
+        match event {
+            CacheEvent::Due => self.fetch(),
+            CacheEvent::Fetched(address, Some(error)) => {
+                if matches!(error, FetchError::Unlisted(_)) && self.issuers.get(&address).is_none() {
+                    // The operator has forbidden this server since the keys were saved.
+                    self.keys.retain(|known| known != address);
+                }
+                let keeps = self.keys.get(&address).map_or(0, |keys| keys.len());
+                tracing::warn!(address, %error, keeps, "cannot fetch the keys of a token issuer; without any, its tokens are refused");
+            }
+            CacheEvent::Fetched(address, None) => {
+                if let Some(keys) = self.issuers.get_fresh(&address) {
+                    self.keys.record(address, keys.clone());
                 }
             }
         }
@@ -93,7 +140,8 @@ impl JwksFetcher {
 
     /// Returns the RequestAuthentications whose keys are missing, with the reason.
     fn problems_of(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, FetchProblem)> {
-        let problems = addresses(catalog).filter_map(|(name, address)| {
+        let missing = addresses(catalog).filter(|(_, address)| self.keys.get(address).is_none());
+        let problems = missing.filter_map(|(name, address)| {
             let left_out = (!self.issuers.has(address)).then(|| ISSUERS.left_out(&name.namespace).into());
             let problem = left_out.as_ref().or_else(|| self.issuers.problem(address))?;
             Some((name.clone(), problem.at(&format!("tokens are refused without the keys at {address}"))))
@@ -106,7 +154,7 @@ impl JwksFetcher {
             return catalog.clone();
         }
         let keys = |rule: &JwtRule| match &rule.keys {
-            Keys::At(address) => self.issuers.get(address).cloned().unwrap_or_else(|| Arc::from([])),
+            Keys::At(address) => self.keys.get(address).unwrap_or_else(|| Arc::from([])),
             Keys::Known(keys) => keys.clone(),
         };
         let authentications = catalog.authentications.iter().map(|(name, policy)| {

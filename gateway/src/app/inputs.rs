@@ -141,14 +141,15 @@ pub(super) async fn watch_services(
     let allow_loopback = is_loopback(config.listen.east_west.ip());
     let (servers, problems) =
         (FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
-    let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
+    let (catalog, token_keys) =
+        token_keys::resolved(catalog, &config.data_dir, servers.clone(), problems.clone(), tasks, shutdown).await;
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
-    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
+    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown).await;
     let (catalog, health) = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog, shutdown.clone()).await,
         CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };
-    Ok((source, catalog, health, Fetched { programs, problems }))
+    Ok((source, catalog, health, Fetched { programs, token_keys, problems }))
 }
 
 /// Returns a channel with only the catalog of the source's state.

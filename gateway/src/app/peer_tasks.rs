@@ -16,7 +16,7 @@ use super::GatewayContext;
 use super::inputs::SharedWatch;
 use crate::catch_up::CatchUp;
 use crate::paths::PathTable;
-use crate::peers::{PeerWatcher, adopt_voters_reports, copy_catalog, notify_when_leader_is_down};
+use crate::peers::{PeerWatcher, adopt_voters_reports, copy_catalog, copy_token_keys, notify_when_leader_is_down};
 use crate::quotas::Quotas;
 use crate::state::AdminState;
 
@@ -60,10 +60,17 @@ impl GatewayContext {
         source: &ObjectSource,
         state: &AdminState,
     ) -> CatchUp {
-        let catch_up = CatchUp { own, replica: replica.clone(), view: self.view.clone(), peers: state.peers.clone() };
+        let catch_up = CatchUp {
+            own,
+            replica: replica.clone(),
+            view: self.view.clone(),
+            peers: state.peers.clone(),
+            has_asked_for_keys: Arc::default(),
+        };
         if let Some(fallback) = source.fallback() {
             self.spawn(copy_catalog(catch_up.clone(), fallback));
         }
+        self.spawn(copy_token_keys(catch_up.clone(), state.fetched.token_keys.clone()));
         self.spawn(catch_up.clone().publish(self.knowledge.clone()));
         catch_up
     }

@@ -59,6 +59,11 @@ impl<T: Send + 'static> FetchCache<T> {
         self.entries.get(address)?.value.as_ref()
     }
 
+    /// Returns the value of an address, unless its last fetch failed.
+    pub(crate) fn get_fresh(&self, address: &str) -> Option<&T> {
+        self.entries.get(address).filter(|entry| entry.failed.is_none())?.value.as_ref()
+    }
+
     /// Returns all fetched values, with their addresses.
     pub(crate) fn values(&self) -> impl Iterator<Item = (&String, &T)> {
         self.entries.iter().filter_map(|(address, entry)| Some((address, entry.value.as_ref()?)))

@@ -3,7 +3,9 @@
 //! Without the API server, Kubernetes cannot take a gateway out of its Services. A gateway that runs from its saved
 //! catalog therefore gets calls even beside a current sibling, and routes them by a copy of the sibling's catalog.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
@@ -12,6 +14,7 @@ use isthmus_federation::caller;
 use isthmus_federation::protocol::LATEST;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::NodeId;
 use isthmus_sources::{FallbackCatalog, SourceState};
@@ -20,22 +23,28 @@ use isthmus_wire::peer::{Filler, SavedState, sibling_server};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::catch_up::CatchUp;
+use crate::token_keys::TokenKeys;
 
 /// The largest copy, in bytes: a kilobyte for each pod of a very large cluster.
 const COPY_BYTES_MAX: usize = 128 << 20;
 /// The least time between two copies, each of which is complete, and the pause after a failure.
 const COPY_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout of a request for keys, which a sibling answers from memory.
+const KEYS_WITHIN: Duration = Duration::from_secs(5);
+/// The time for copied keys to reach the view, which takes a millisecond on an idle machine.
+const KEYS_APPLIED_AFTER: Duration = Duration::from_millis(100);
 
 /// Serves copies to the other gateways of `cluster`.
 pub(crate) struct SiblingService {
     pub(crate) cluster: ClusterName,
     pub(crate) source: watch::Receiver<Arc<SourceState>>,
+    pub(crate) token_keys: TokenKeys,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -59,6 +68,11 @@ async fn encode(state: impl Serialize + Send + 'static) -> Result<SavedState, St
 #[tonic::async_trait]
 impl sibling_server::Sibling for SiblingService {
     type WatchCatalogStream = BoxStream<'static, Result<SavedState, Status>>;
+
+    async fn get_token_keys(&self, request: Request<Filler>) -> Result<Response<SavedState>, Status> {
+        self.admit(&request)?;
+        encode(self.token_keys.all()).await.map(Response::new)
+    }
 
     async fn watch_catalog(&self, request: Request<Filler>) -> Result<Response<Self::WatchCatalogStream>, Status> {
         self.admit(&request)?;
@@ -111,6 +125,34 @@ async fn follow_catalog(mut client: SiblingClient<Channel>, fallback: &FallbackC
     while let Some(copy) = copies.message().await? {
         let catalog: LocalCatalog = spawn_blocking(move || serde_json::from_slice(&copy.json)).await??;
         fallback.replace(&catalog);
+    }
+    Ok(())
+}
+
+/// Copies the newer JWT keys of each sibling that comes up. Runs until dropped.
+pub(crate) async fn copy_token_keys(mut catch_up: CatchUp, keys: TokenKeys) {
+    let mut asked = BTreeSet::new();
+    loop {
+        let up: BTreeSet<NodeId> = catch_up.read().siblings(Reach::Up).collect();
+        for sibling in up.difference(&asked) {
+            if let Some(client) = client_for(&catch_up, *sibling)
+                && let Err(error) = request_keys(client, &keys).await
+            {
+                tracing::debug!(%error, "cannot copy a sibling's keys of token issuers");
+            }
+        }
+        catch_up.has_asked_for_keys.fetch_or(!up.is_empty(), Ordering::Relaxed);
+        asked = up;
+        if catch_up.peers.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn request_keys(mut client: SiblingClient<Channel>, keys: &TokenKeys) -> anyhow::Result<()> {
+    let copy = timeout(KEYS_WITHIN, client.get_token_keys(Filler::default())).await??.into_inner();
+    if keys.adopt_newer(serde_json::from_slice(&copy.json)?) {
+        sleep(KEYS_APPLIED_AFTER).await;
     }
     Ok(())
 }

@@ -65,10 +65,10 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "a".to_owned() };
     let policy = RequestAuthentication { selects: vec![Selector::All], rules: Arc::from([rule]) };
     let catalog = LocalCatalog { authentications: OrdMap::unit(name.clone(), policy), ..LocalCatalog::default() };
-    let (_source, catalog) = watch::channel(Arc::new(catalog));
+    let (source, catalog) = watch::channel(Arc::new(catalog));
     let outside = on_loopback(tls);
     let (issuers, problems) = (FetchCache::new(Some(FETCH_EVERY)), FetchProblems::default());
-    let mut fetcher = JwksFetcher { catalog, issuers, outside, problems };
+    let mut fetcher = JwksFetcher { catalog, issuers, keys: TokenKeys::default(), outside, problems };
     let catalog = fetcher.catalog.borrow().clone();
     let known = |fetcher: &JwksFetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
         Keys::Known(keys) => keys.iter().filter_map(|key| key.id.clone()).collect::<Vec<_>>(),
@@ -82,11 +82,25 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         answers.send_replace(BTreeMap::from([("/keys", answer)]));
         fetcher.issuers.expire();
         fetcher.fetch();
-        assert!(matches!(fetcher.issuers.next_event().await, CacheEvent::Fetched(..)));
+        let event = fetcher.issuers.next_event().await;
+        fetcher.handle_event(event);
         assert_eq!(known(&fetcher), [expected]);
     }
-    fetcher.issuers.follow(&BTreeSet::new());
-    assert!(known(&fetcher).is_empty());
+
+    // A sibling's keys count only if they are newer.
+    for (fetched_at, expected) in [(1, "b"), (u64::MAX, "c")] {
+        let keys = jwks::read(&key_set("c")).expect("valid");
+        let copy = serde_json::json!({format!("{address}/keys"): {"keys": keys, "fetched_at": fetched_at}});
+        fetcher.keys.adopt_newer(serde_json::from_value(copy).expect("valid"));
+        assert_eq!(known(&fetcher), [expected]);
+    }
+
+    // The keys go with the last policy that names them.
+    let keys = fetcher.keys.clone();
+    source.send_replace(Arc::default());
+    drop(source);
+    fetcher.follow(watch::Sender::default()).await;
+    assert!(keys.all().is_empty());
 }
 
 #[test]

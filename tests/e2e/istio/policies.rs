@@ -157,6 +157,54 @@ async fn jwks_is_fetched_from_a_service_and_jwt_claims_select_the_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
+async fn the_last_jwt_keys_outlive_their_issuer_and_the_gateway() {
+    let mut shop = Shop::open("").await;
+    run("openssl", &["genrsa", "-out", &shop.east.path("issuer.key").display().to_string()]).await.expect("installed");
+    let address = (shop.east.host(22), HTTP).into();
+    let mut issuer = app(shop.east.directory(), "issuer", address, &[]);
+    let issue = async || curl(&["-x", "", &format!("http://{address}/token")]).await;
+    until("the issuer", &[" 200 "], &issue).await;
+    let token = format!("Authorization: Bearer {}", issue().await.lines().rev().nth(1).expect("a body"));
+    let policies = |path: &str| {
+        let rules = format!("jwtRules: [{{issuer: idp, jwksUri: 'http://{address}/{path}'}}]");
+        let ingress = "selector: {matchLabels: {app: istio-ingressgateway}}";
+        object("RequestAuthentication", "istio-system/a", &format!("{ingress}, {rules}"))
+            + &object("RequestAuthentication", "shop/a", &format!("{ECHO}, {rules}"))
+            + &front_door()
+    };
+    shop.apply(&policies("keys"));
+    for from in [Near, Outside] {
+        shop.expect(from, "/", &["-H", &format!("{token}a")], &[" 401 "]).await;
+        shop.expect(from, "/", &["-H", &token], &[" 200 "]).await;
+    }
+
+    // The gateway has the keys in its file, from its first answer on.
+    issuer.kill9().await.expect("it ran");
+    shop.east.restart().await;
+    let answer = shop.call(Outside, "/", &["-H", &token]).await;
+    assert!(answer.contains(" 200 "), "{answer}");
+
+    // A new gateway gets them from its sibling. The new policy shows that the sidecar has this gateway's view.
+    let sibling = shop.east.add_gateway("gw-2").await;
+    wait_until("the copy", async || sibling.path("data/token-keys.json").exists()).await;
+    let deny =
+        |path: &str| policy("shop/b", &format!("action: DENY, rules: [{{to: [{{operation: {{paths: [{path}]}}}}]}}]"));
+    for (path, is_moved) in [("/restarted", false), ("/moved", true)] {
+        if is_moved {
+            shop.east.crash().await;
+        }
+        shop.apply(&(policies("keys") + &deny(path)));
+        shop.expect(Near, path, &[], &[" 403 "]).await;
+        shop.expect(Near, "/", &["-H", &token], &[" 200 "]).await;
+    }
+
+    // The keys belong to their address.
+    shop.apply(&policies("other-keys"));
+    shop.expect(Near, "/", &["-H", &token], &[" 401 "]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Rust for WebAssembly, openssl, python3"]
 async fn wasm_plugin_is_pulled_with_an_image_pull_secret() {
     let programs = compiled();
