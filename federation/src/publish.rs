@@ -39,6 +39,8 @@ pub struct ViewInputs {
     pub has_brownout_failover: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
+    /// Whether exported services use the portable hash for session affinity.
+    pub has_portable_affinity: watch::Receiver<bool>,
     /// The committed state.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The local cluster's catalog.
@@ -75,6 +77,7 @@ impl ViewInputs {
             pod_networks: self.pod_networks.clone(),
             has_flat_network: self.has_flat_network,
             has_brownout_failover: self.has_brownout_failover,
+            has_portable_affinity: *self.has_portable_affinity.borrow_and_update(),
             forwarders: self.forwarders.clone(),
             agreement,
         };
@@ -95,6 +98,8 @@ impl ViewInputs {
             changed = self.targets.changed() => changed,
             changed = self.health.changed() => changed,
             changed = self.status.changed() => changed,
+            // This input ends when its value is final.
+            Ok(()) = self.has_portable_affinity.changed() => Ok(()),
         };
         changed.is_ok()
     }

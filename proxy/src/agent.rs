@@ -159,6 +159,8 @@ pub struct AgentHandle {
     pub demand: mpsc::Sender<LookupKey>,
     /// The identity.
     pub identity: LiveIdentity,
+    /// The address of the sidecar's workload.
+    pub workload_address: IpAddr,
     /// The agent's status.
     pub state: watch::Receiver<AgentState>,
     /// Reports plaintext clients to the gateway.
@@ -240,6 +242,7 @@ impl Agent {
     /// When `config` has no gateway, or outside of a tokio runtime.
     #[must_use]
     pub fn start(config: AgentConfig, metrics: Arc<Metrics>, shutdown: CancellationToken) -> AgentHandle {
+        let workload_address = config.workload_address;
         let gateways = config.introduction.gateways();
         assert!(!gateways.is_empty(), "a sidecar needs a gateway's address");
         let unknown: Locality = "unknown".parse().expect("a label");
@@ -285,6 +288,7 @@ impl Agent {
         }
         tokio::spawn(async move { shutdown.run_until_cancelled(agent.run()).await });
         AgentHandle {
+            workload_address,
             view,
             comparisons,
             demand,

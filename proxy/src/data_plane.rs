@@ -175,7 +175,8 @@ impl DataPlane {
         let DataPlaneOptions { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
         let sessions = session::SessionPool::new(view.clone(), identity.clone(), metrics.clone());
         let comparisons = agent.as_ref().map(|agent| agent.comparisons.clone()).unwrap_or_default();
-        let balancer = Balancer::new(metrics.clone(), place, comparisons);
+        let own_address = agent.as_ref().map(|agent| agent.workload_address);
+        let balancer = Balancer::new(metrics.clone(), place, own_address, comparisons);
         let applications = application::ApplicationPool::default();
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
         let (calls, empty_services) = (AtomicU64::new(0), EmptyServices::default());

@@ -281,6 +281,7 @@ impl Federation {
             pod_networks,
             has_flat_network,
             has_brownout_failover: true,
+            has_portable_affinity: fixed(true),
             health_path: None,
             forwarders,
             registry,

@@ -5,6 +5,7 @@
 
 mod absence;
 mod advice;
+mod affinity;
 mod backup;
 mod calls;
 mod catalog;

@@ -35,10 +35,10 @@ fn to(subset: &str, weight: u32) -> String {
 }
 
 /// An instance of `reviews`: its name, the end of its address, and its version.
-type Instance = (&'static str, u8, Mesh, &'static str);
+pub(crate) type Instance = (&'static str, u8, Mesh, &'static str);
 
 /// The manifests of `reviews` in a cluster that has these instances.
-fn reviews(cluster: &Cluster, instances: &[Instance]) -> String {
+pub(crate) fn reviews(cluster: &Cluster, instances: &[Instance]) -> String {
     let slice = |(name, number, mesh, version): &Instance| {
         let one = manifests(name, &[cluster.host(*number)], *mesh, Offer::Exported);
         let slice = one.split("---\n").nth(1).expect("a slice").to_owned();

@@ -218,6 +218,11 @@ impl DataDir {
         self.path.join("protocol-times.json")
     }
 
+    /// The path of the file that records the switch to the portable affinity hash.
+    pub(crate) fn affinity_path(&self) -> PathBuf {
+        self.path.join("affinity.json")
+    }
+
     /// The path of the file with the history of the configuration's `declare` section.
     pub(crate) fn declaration_path(&self) -> PathBuf {
         self.path.join("declaration.json")

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use isthmus_federation::dial::Siblings;
 use isthmus_federation::serve::{PeerStream, WRITE_STALL_TIMEOUT};
 use isthmus_identity::{ClientAuth, TlsPeer};
-use isthmus_model::decision::affinity::score;
+use isthmus_model::decision::affinity::{group_score, score};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Service, View};
@@ -313,7 +313,7 @@ impl ListenerState {
         set_user_timeout(&client, SESSION_LIVENESS_TIMEOUT);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = selection.clients() {
-            landings.sort_by_cached_key(|landing| Reverse(score(clients, landing.address)));
+            landings.sort_by_cached_key(|landing| Reverse(group_score(clients, landing.address)));
         } else if service.has_session_affinity {
             landings.sort_by_cached_key(|landing| Reverse(score(peer.ip(), landing.address)));
         }

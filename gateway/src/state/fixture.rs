@@ -209,6 +209,7 @@ impl World {
             ingress: None,
             pod_networks: Arc::default(),
             has_flat_network: false,
+            has_portable_affinity: true,
             has_brownout_failover: true,
             health_path: None,
             forwarders: Arc::default(),

@@ -1,14 +1,17 @@
-//! Session affinity: keeps the requests of one client on one instance (consistent hashing).
+//! Session affinity: keeps the requests and connections of one client on one instance (consistent hashing).
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
 use http::header::SET_COOKIE;
 use http::{HeaderValue, Request, Response};
+use isthmus_model::decision::affinity::portable_hash;
 use isthmus_model::rules::traffic::Affinity;
+use isthmus_model::view::Service;
 
 use super::authenticate::{cookie_values, parameter_values};
 use crate::http::{Body, RequestBody};
+use crate::upstream::balance::Balancer;
 
 /// The client of a request.
 pub(super) struct AffinityKey {
@@ -19,29 +22,30 @@ pub(super) struct AffinityKey {
 }
 
 impl AffinityKey {
-    /// Returns `None` if the request lacks the value that identifies clients. `address` is the client's, or a number
-    /// for the local workload. `random` becomes the value of a new cookie.
+    /// Returns `None` if the request lacks the value that identifies clients. `address` is the client's, or `None`
+    /// for the local workload.
     pub(super) fn from_request(
         affinity: &Affinity,
         request: &Request<RequestBody>,
-        address: Result<IpAddr, u64>,
-        random: impl FnOnce() -> u64,
+        service: &Service,
+        address: Option<IpAddr>,
+        balancer: &Balancer,
     ) -> Option<Self> {
-        let known = |value: &[u8]| Self { key: hash_key(value), cookie: None };
+        let known = |value: &[u8]| Self { key: value_key(service, value), cookie: None };
         match affinity {
             Affinity::Header(name) => request.headers().get(name).map(|value| known(value.as_bytes())),
             Affinity::Query(name) => parameter_values(request.uri(), name).next().map(|value| known(value.as_bytes())),
-            Affinity::Address => Some(Self { key: hash_key(address), cookie: None }),
+            Affinity::Address => Some(Self { key: address_key(service, address, balancer), cookie: None }),
             Affinity::Cookie { name, given } => {
                 if let Some(value) = cookie_values(request.headers(), name).next() {
                     return Some(known(value.as_bytes()));
                 }
                 let (path, time) = given.as_ref()?;
-                let value = format!("{:016x}", random());
+                let value = format!("{:016x}", balancer.random());
                 let age = if time.is_zero() { String::new() } else { format!("; Max-Age={}", time.as_secs()) };
                 let path = if path.is_empty() { String::new() } else { format!("; Path={path}") };
                 let cookie = HeaderValue::try_from(format!("{name}={value}{age}{path}; HttpOnly")).ok();
-                Some(Self { key: hash_key(value.as_bytes()), cookie: cookie.map(Box::new) })
+                Some(Self { key: value_key(service, value.as_bytes()), cookie: cookie.map(Box::new) })
             }
         }
     }
@@ -52,6 +56,28 @@ impl AffinityKey {
             response.headers_mut().append(SET_COOKIE, *cookie);
         }
     }
+}
+
+/// Returns the key of a TCP connection, if the traffic policy hashes the client's address.
+pub(super) fn connection_key(
+    service: &Service,
+    port: u16,
+    address: Option<IpAddr>,
+    balancer: &Balancer,
+) -> Option<u64> {
+    matches!(service.traffic_policy(port).affinity, Some(Affinity::Address))
+        .then(|| address_key(service, address, balancer))
+}
+
+fn value_key(service: &Service, value: &[u8]) -> u64 {
+    if service.portable_affinity.is_some() { portable_hash(value) } else { hash_key(value) }
+}
+
+fn address_key(service: &Service, address: Option<IpAddr>, balancer: &Balancer) -> u64 {
+    if service.portable_affinity.is_some() {
+        return balancer.portable_client_key(address);
+    }
+    hash_key(address.ok_or(balancer.own_client()))
 }
 
 /// Hashes a value, with the same result in all data planes of a release.

@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::{Request, StatusCode};
-use isthmus_model::decision::affinity::score;
+use isthmus_model::decision::affinity::group_score;
 use isthmus_model::decision::membership;
 use isthmus_model::decision::membership::{may_call, may_call_at};
 use isthmus_model::name::ServiceName;
@@ -291,7 +291,7 @@ impl AuthzCall<'_> {
             });
         };
         match self.selection.and_then(Selection::clients) {
-            Some(clients) => addresses.sort_by_key(|address| Reverse(score(clients, address))),
+            Some(clients) => addresses.sort_by_key(|address| Reverse(group_score(clients, *address))),
             None => addresses.rotate_left(usize::try_from(random % count).unwrap_or(0)),
         }
         Ok((addresses, permitted))

@@ -84,8 +84,7 @@ pub(super) async fn to_service(
         mirror::send(plane, rule, &MirrorContext { client, speaks_http2, headers, called }, &outgoing);
     }
     let kept = service.traffic_policy(port).affinity.as_ref().and_then(|affinity| {
-        let client = client_address.ok_or(plane.balancer().own_client());
-        affinity::AffinityKey::from_request(affinity, outgoing.head, client, || plane.balancer().random())
+        affinity::AffinityKey::from_request(affinity, outgoing.head, service, client_address, plane.balancer())
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());

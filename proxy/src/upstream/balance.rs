@@ -20,11 +20,13 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
+use isthmus_model::decision::affinity::portable_address_hash;
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Topology;
@@ -52,6 +54,8 @@ pub struct Balancer {
     chance: Rng,
     /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
+    /// The address of this sidecar's workload.
+    own_address: Option<IpAddr>,
     /// The zone and node of the local clients.
     place: Topology,
     metrics: Arc<Metrics>,
@@ -64,10 +68,15 @@ type BalancerKey = (ServiceName, Option<Label>, Option<u16>);
 impl Balancer {
     /// Creates a balancer without any history.
     #[must_use]
-    pub fn new(metrics: Arc<Metrics>, place: Topology, comparisons: Arc<Comparisons>) -> Self {
+    pub fn new(
+        metrics: Arc<Metrics>,
+        place: Topology,
+        own_address: Option<IpAddr>,
+        comparisons: Arc<Comparisons>,
+    ) -> Self {
         let chance = Rng::seeded();
         let (services, parts) = (RwLock::default(), RwLock::default());
-        Self { services, parts, own_client: chance.next(), chance, place, metrics, comparisons }
+        Self { services, parts, own_client: chance.next(), own_address, chance, place, metrics, comparisons }
     }
 
     /// Returns the balancer of a service's port. Callers read the policy from the current `service`, so that a changed
@@ -129,6 +138,11 @@ impl Balancer {
     /// The affinity key of this sidecar's workload.
     pub fn own_client(&self) -> u64 {
         self.own_client
+    }
+
+    /// Returns the portable hash of a client's address; `None` stands for this sidecar's workload.
+    pub(crate) fn portable_client_key(&self, client: Option<IpAddr>) -> u64 {
+        client.or(self.own_address).map_or(self.own_client, portable_address_hash)
     }
 
     /// A random number; see [`Rng`].

@@ -122,6 +122,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         ingress: None,
         pod_networks: Arc::default(),
         has_flat_network: false,
+        has_portable_affinity: true,
         has_brownout_failover: true,
         health_path: None,
         forwarders: Arc::default(),

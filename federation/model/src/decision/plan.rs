@@ -8,6 +8,7 @@
 mod diagnosis;
 mod lookup;
 mod remote;
+mod rendezvous;
 pub mod standby;
 mod steered;
 
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 pub use diagnosis::{cluster_shares, deciding_rule, why_no_instance};
 pub use lookup::{Lookup, LookupKey};
+pub use rendezvous::AffinityTable;
 
 use crate::decision::affinity::score;
 use crate::name::ClusterName;
@@ -151,12 +153,12 @@ impl Upstream {
         }
     }
 
-    /// Narrows the destination to the group of the client with this `hash`, which the remote cluster always sends to
-    /// the same instance. `None` if the destination is a single instance, or the gateway does not support affinity.
+    /// Narrows the destination to a `group` of clients, which the remote cluster always sends to the same
+    /// instance. `None` if the destination is a single instance, or the gateway does not support affinity.
     #[must_use]
-    pub fn for_client(&self, hash: u64) -> Option<Self> {
+    pub fn for_clients(&self, group: u8) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
-        let selection = selection.for_clients(Selection::group_of(hash))?;
+        let selection = selection.for_clients(group)?;
         let keeps_clients = self.gateway()?.supports_affinity;
         let (backend, node, east_west, instances) = (backend.clone(), *node, *east_west, *instances);
         keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
@@ -298,8 +300,9 @@ fn distribute_traffic(
     healthy: &dyn Fn(usize) -> bool,
 ) -> (LocalityPlan, bool) {
     let divided: Vec<u32> = service.locality_shares(port).iter().map(|share| share.permille).collect();
-    let (pool, shares) =
-        (CandidatePool { candidates, healthy }, if divided.is_empty() { &[WHOLE][..] } else { &divided });
+    let shares = if divided.is_empty() { &[WHOLE][..] } else { &divided };
+    let local_name = service.portable_affinity.as_ref().filter(|_| service.has_affinity(port));
+    let pool = CandidatePool { candidates, healthy, local_name };
     let (levels, is_short) = match service.steering() {
         None => pool.divide_into_levels(shares, |candidate| Some(candidate.share)),
         Some(steering) => {
@@ -395,6 +398,8 @@ fn candidates(
 struct CandidatePool<'a> {
     candidates: &'a [PlanCandidate],
     healthy: &'a dyn Fn(usize) -> bool,
+    /// The local cluster's name, if session affinity needs callers in all clusters to round the shares alike.
+    local_name: Option<&'a ClusterName>,
 }
 
 impl CandidatePool<'_> {

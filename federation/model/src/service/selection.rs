@@ -36,7 +36,7 @@ pub const SIDECARS_PER_CLUSTER_MAX: usize = 50_000;
 
 /// The number of client groups. It is small because each group needs its own sessions; with 32, an instance gets at
 /// most a few per cent more than its share.
-const CLIENT_GROUPS: u64 = 32;
+pub(crate) const CLIENT_GROUPS: u8 = 32;
 
 /// The instances of a service that have the same advertised labels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ impl SidecarId {
     }
 }
 
-fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
+pub(crate) fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
@@ -144,7 +144,7 @@ impl Selection {
     /// Returns the group of the client with this `hash`.
     #[must_use]
     pub fn group_of(hash: u64) -> u8 {
-        u8::try_from(hash % CLIENT_GROUPS).unwrap_or(0)
+        u8::try_from(hash % u64::from(CLIENT_GROUPS)).unwrap_or(0)
     }
 
     /// The group of clients, if there is one.

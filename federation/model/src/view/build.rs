@@ -62,6 +62,8 @@ pub struct ViewSources {
     pub has_flat_network: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub has_brownout_failover: bool,
+    /// Whether exported services use the portable hash for session affinity.
+    pub has_portable_affinity: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
@@ -213,6 +215,7 @@ impl ViewSources {
         let fails_over = local.is_some_and(|local| local.fails_over);
         let exported =
             offers.into_iter().flat_map(ExportsByCluster::iter).filter_map(|(_, offer)| offer.export.settings.as_ref());
+        let is_exported = offers.is_some() || local.is_some_and(|local| local.exported);
         let service = Service {
             vip,
             has_brownout_failover: self.has_brownout_failover
@@ -235,6 +238,7 @@ impl ViewSources {
             headless,
             aliased_instances: aliased.unwrap_or_default(),
             has_session_affinity: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
+            portable_affinity: (self.has_portable_affinity && is_exported).then(|| self.site.cluster.clone()),
             preference: local.and_then(|local| local.settings.as_ref()).map(|own| own.preference()).unwrap_or_default(),
             fails_over,
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),

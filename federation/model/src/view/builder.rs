@@ -217,6 +217,9 @@ impl<'a> SourcesChange<'a> {
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
         touched.extend(before.history.services.diff(&now.history.services).map(key));
+        if before.has_portable_affinity != now.has_portable_affinity {
+            touched.extend(self.view.services.keys());
+        }
         self.touched_by_aliases(&mut touched);
         self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);

@@ -155,6 +155,8 @@ impl Service {
                 self.cluster_ips.local_service.get_or_build(|| Self {
                     remotes: Vec::new(),
                     federated: false,
+                    // Another cluster's export of the same name must not move the clients of a private service.
+                    portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
                     alternatives: self.fails_over.then(|| Arc::new(Self { exported_here: true, ..Self::clone(self) })),
                     ..Self::clone(self)
                 })

@@ -110,6 +110,9 @@ pub struct Service {
     pub aliased_instances: Arc<[AliasedInstance]>,
     /// Whether a client stays with an instance (session affinity).
     pub has_session_affinity: bool,
+    /// Set if affinity uses the portable hash, on which callers in all clusters agree. The value is the local cluster's
+    /// name, which is a part of its instances' hashes.
+    pub portable_affinity: Option<ClusterName>,
     /// The local instances that local clients prefer.
     pub preference: Preference,
     /// Whether calls for the local instances go to other clusters while none of these is ready.
@@ -160,6 +163,7 @@ impl Service {
             headless: None,
             aliased_instances: Arc::default(),
             has_session_affinity: false,
+            portable_affinity: None,
             preference: Preference::None,
             fails_over: false,
             is_terminating: false,
@@ -190,6 +194,7 @@ impl Service {
                 remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
                 traffic: members.traffic.clone(),
                 has_session_affinity: self.has_session_affinity,
+                portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
                 preference: self.preference,
                 // A version that the local cluster does not run must be served by another cluster.
                 fails_over: self.fails_over || (self.exported_here && endpoints.is_empty()),
@@ -434,6 +439,12 @@ impl Service {
     #[must_use]
     pub fn traffic_policy(&self, port: u16) -> &Arc<TrafficPolicy> {
         self.traffic.ports.get(&port).unwrap_or(&self.traffic)
+    }
+
+    /// Whether the Service or the traffic policy keeps the clients of this port at one instance.
+    #[must_use]
+    pub fn has_affinity(&self, port: u16) -> bool {
+        self.has_session_affinity || self.traffic_policy(port).affinity.is_some()
     }
 
     /// The weights by which requests to this port are divided among localities. Empty for calls to one cluster,

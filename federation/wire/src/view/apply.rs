@@ -41,7 +41,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         absent.insert(name);
     }
     for record in &update.services {
-        let service = decode::service(record, &clusters)?;
+        let service = decode::service(record, &view.site, &clusters)?;
         absent.remove(&service.name);
         services.insert(service.name.clone(), Arc::new(service));
     }

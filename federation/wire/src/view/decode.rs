@@ -127,7 +127,7 @@ fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireEr
 }
 
 /// Reads a service and links its backends to `clusters`.
-pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> Result<Service, WireError> {
+pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteClusters) -> Result<Service, WireError> {
     let name: ServiceName = field::name("services.name", &record.name)?;
     field::count("services.ports", record.ports.len(), PORTS_PER_SERVICE_MAX)?;
     field::count("services.endpoints", record.endpoints.len(), ENDPOINTS_PER_SERVICE_MAX)?;
@@ -163,6 +163,7 @@ pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> R
         cluster_ips: cluster_ips.into(),
         headless: record.headless.as_ref().map(headless).transpose()?,
         has_session_affinity: record.keeps_clients,
+        portable_affinity: record.has_portable_affinity.then(|| site.cluster.clone()),
         preference: match control::Preference::try_from(record.preference) {
             // An unknown preference from a later release is safe to ignore.
             Ok(control::Preference::None) | Err(_) => Preference::None,

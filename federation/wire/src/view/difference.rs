@@ -256,6 +256,7 @@ fn same(a: &Service, b: &Service) -> bool {
         && (&a.tunnels, &a.export_to) == (&b.tunnels, &b.export_to)
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
         && a.routes == b.routes
+        && a.portable_affinity == b.portable_affinity
         && a.cluster_ips == b.cluster_ips
         && a.headless == b.headless
         && (Arc::ptr_eq(&a.subsets, &b.subsets) || a.known_subsets() == b.known_subsets())

@@ -82,6 +82,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         cluster_ips: service.cluster_ips.addresses.iter().map(ToString::to_string).collect(),
         headless: service.headless.as_ref().map(headless),
         keeps_clients: service.has_session_affinity,
+        has_portable_affinity: service.portable_affinity.is_some(),
         preference: match service.preference {
             Preference::None => control::Preference::None,
             Preference::Zone => control::Preference::Zone,

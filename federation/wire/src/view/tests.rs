@@ -197,6 +197,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
                 routes,
                 headless,
                 has_session_affinity,
+                portable_affinity: exported_here.then(|| site().cluster),
                 preference: if has_session_affinity { Preference::OnlyNode } else { Preference::Zone },
                 ..Service::new(name)
             };

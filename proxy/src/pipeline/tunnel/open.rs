@@ -26,6 +26,7 @@ use crate::net::socket::{BoxedStream, ByteStream, Prefixed, connect_with_keepali
 use crate::net::tcp::TcpStream;
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
+use crate::pipeline::affinity::connection_key;
 use crate::pipeline::authorize::{DirectCall, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
@@ -143,8 +144,9 @@ pub(super) async fn open_with(
     let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
     let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
     let rules = AttemptPolicy { safety: RetrySafety::Connection, retry: None, budget, deadline: None };
-    let mut attempts =
-        Attempts::new(destinations, BalancerContext { client: source, ..BalancerContext::default() }, None, rules);
+    let affinity = connection_key(service, port, source, balancer);
+    let call = BalancerContext { client: source, affinity, ..BalancerContext::default() };
+    let mut attempts = Attempts::new(destinations, call, None, rules);
     let suspicions = Default::default();
     let mut hedged = HedgeState::new(&suspicions);
     let start = |mut pick, suspicion| async move {

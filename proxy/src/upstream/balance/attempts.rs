@@ -193,7 +193,7 @@ impl<'a> Attempts<'a> {
             if matches!(command, AttemptCommand::Revisit(_)) {
                 return self.destinations.pick_untried(&self.tried.for_revisit()?);
             }
-            if let Some(pick) = self.destinations.pick_untried(&self.tried) {
+            if let Some(pick) = self.destinations.pick_again(&self.call, &self.tried) {
                 return Some(pick);
             }
             command = self.step(AttemptEvent::AllTried { has_prompt_failure: self.tried.for_revisit().is_some() });

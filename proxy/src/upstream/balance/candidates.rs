@@ -3,6 +3,7 @@
 use std::hash::Hash;
 use std::sync::Arc;
 
+use isthmus_model::decision::affinity::weighted_score;
 use isthmus_model::decision::comparison::Group;
 use isthmus_model::decision::plan::Upstream;
 use isthmus_model::rules::traffic::Warmup;
@@ -57,8 +58,7 @@ impl Candidate {
     /// Returns the score for `client` in weighted rendezvous hashing: each candidate gets clients in proportion to its
     /// weight.
     pub(super) fn affinity_score(&self, client: impl Hash) -> f64 {
-        let uniform = (self.target.key.affinity_score(client) as f64 + 1.0) / (u64::MAX as f64 + 2.0);
-        -f64::from(self.weight.max(1)) / uniform.ln()
+        weighted_score(self.target.key.affinity_score(client), self.weight.max(1).into())
     }
 }
 

@@ -1,5 +1,6 @@
 //! The balancer of one service: its cached locality plans, and the choice of a destination within them.
 
+mod affinity;
 mod ejection;
 mod pick;
 mod plan_cache;
@@ -17,6 +18,7 @@ use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
+use isthmus_model::service::selection::Selection;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Topology};
 use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};
@@ -164,8 +166,8 @@ impl PortBalancer {
         let level = planned.plan.failover_order(share).next()?;
         let members = planned.candidates(level)?.members.iter();
         let own = members.max_by(|a, b| a.affinity_score(client).total_cmp(&b.affinity_score(client)))?;
-        let grouped =
-            own.upstream.for_client(score(client, ())).map(|upstream| self.new_candidate(&upstream, port, now));
+        let group = Selection::group_of(score(client, ()));
+        let grouped = own.upstream.for_clients(group).map(|upstream| self.new_candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
         let picked = || planned.new_pick(self, level.proximity, own, now);
         (own.target.is_usable(now) && own.admits(now)).then(picked)

@@ -70,7 +70,7 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
 }
 
 pub(crate) fn balancer() -> Balancer {
-    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Topology::default(), Arc::default())
+    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Topology::default(), None, Arc::default())
 }
 
 struct Fixture {
@@ -105,6 +105,52 @@ fn clients_stay_with_an_instance_until_it_fails() {
     let after = instances();
     let moved = |(before, after): (&UpstreamKey, &UpstreamKey)| (before == failing.key()) == (before != after);
     assert!(before.iter().zip(&after).all(moved), "only its clients moved");
+}
+
+/// Returns an exported service with session affinity, and 12 sidecars behind two gateways in each of two clusters.
+fn sticky_service() -> Arc<Service> {
+    let export = |number| {
+        let mut backend = remote(number, 12);
+        backend.sidecars = Arc::new([SidecarGroup { variant: None, ids: (0..12).map(SidecarId).collect() }]);
+        let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
+        gateways.insert(2, GatewayEndpoint { east_west: ([10, 2, 0, number], 15443).into(), ..gateways[&1].clone() });
+        gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
+        backend
+    };
+    Arc::new(Service {
+        remotes: vec![export(1), export(2)],
+        has_session_affinity: true,
+        portable_affinity: Some("own".parse().expect("valid")),
+        ..Service::clone(&service(0))
+    })
+}
+
+#[test]
+fn proxies_agree_on_keys_among_more_sidecars_than_their_subsets_have() {
+    let service = sticky_service();
+    let mapping = || -> Vec<UpstreamKey> {
+        let traffic = balancer().port_balancer(&service, PORT);
+        let pick = |key| traffic.pick_portable(&service, PORT, key, &TriedDestinations::default(), Instant::now());
+        (0..500).map(|key| pick(key).expect("an instance").key().clone()).collect()
+    };
+    assert_eq!(mapping(), mapping());
+    assert_eq!(BTreeSet::from_iter(mapping()).len(), 24);
+}
+
+#[test]
+fn a_key_reaches_its_sidecar_through_another_gateway() {
+    let service = sticky_service();
+    let traffic = balancer().port_balancer(&service, PORT);
+    let now = Instant::now();
+    let mut tried = TriedDestinations::default();
+    let first = traffic.pick_portable(&service, PORT, 7, &tried, now).expect("an instance");
+    tried.record_failed(&first, true);
+    assert!(traffic.pick_portable(&service, PORT, 7, &tried, now).is_none(), "a retry needs another destination");
+
+    first.record_ending(outcome::AttemptOutcome::ConnectFailed, now);
+    let second = traffic.pick_portable(&service, PORT, 7, &tried, now).expect("an instance");
+    let UpstreamKey::Remote(cluster, _, sidecar) = first.key().clone() else { panic!("no instance is local") };
+    assert_eq!(*second.key(), UpstreamKey::Remote(cluster, second.key().address(), sidecar));
 }
 
 #[test]

@@ -16,8 +16,9 @@ use crate::service::Capacity;
 use crate::service::selection::{Selection, SidecarId};
 use crate::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
 
-/// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity; each
-/// needs a session. For larger services, the remote gateways assign client groups to instances.
+/// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity, as
+/// long as it keeps the mapping of version 0.4.0. For larger services, the remote gateways assign client groups to
+/// instances. [Portable affinity](Service::portable_affinity) addresses all sidecars.
 const AFFINITY_SIDECARS_MAX: usize = 16;
 
 /// Returns the candidates for `port` of a service in the cluster of `backend`, all in `share`. For `usable`, see
@@ -113,8 +114,8 @@ fn addressable_sidecars(service: &Service, port: u16, backend: &RemoteBackend) -
         return Vec::new();
     }
     let sidecars: Vec<SidecarId> = backend.variant_sidecars().collect();
-    let has_affinity = service.has_session_affinity || service.traffic_policy(port).affinity.is_some();
-    if has_affinity && sidecars.len() > AFFINITY_SIDECARS_MAX { Vec::new() } else { sidecars }
+    let is_limited = service.has_affinity(port) && service.portable_affinity.is_none();
+    if is_limited && sidecars.len() > AFFINITY_SIDECARS_MAX { Vec::new() } else { sidecars }
 }
 
 /// The gateways that can forward to a named sidecar, narrowed to reachable and non-ejected ones if there are any.

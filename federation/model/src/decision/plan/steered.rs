@@ -106,7 +106,10 @@ impl<'a> SteeredSplit<'a> {
             return self.pool.divide_into_levels(self.localities, |one| is_member(one).then_some(one.share)).0;
         }
         let (mut sound, mut others, mut rest) = (Vec::new(), Vec::new(), WHOLE.saturating_sub(shares.values().sum()));
-        for (exporter, share) in &shares {
+        // The first cluster gets the remainder of rounding.
+        let mut in_order = Vec::from_iter(&shares);
+        in_order.sort_by_key(|(exporter, _)| exporter.or(self.pool.local_name));
+        for (exporter, share) in in_order {
             let mut levels = Vec::new();
             let unserved = self.pool.fill_levels(&mut levels, *share, |one| one.destination.cluster() == *exporter);
             rest += unserved;

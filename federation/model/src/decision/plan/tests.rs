@@ -1,5 +1,6 @@
 //! Plans over one service with local endpoints and remote clusters at every distance.
 
+mod affinity;
 mod lookup;
 
 use std::collections::{BTreeMap, BTreeSet};

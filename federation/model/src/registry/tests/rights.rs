@@ -223,6 +223,7 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         ingress: None,
         health_path: None,
         has_flat_network: false,
+        has_portable_affinity: true,
         has_brownout_failover: false,
     }
     .build(1)

@@ -389,3 +389,26 @@ fn advertised_capacity_reflects_exports_and_probe_results() {
     world.runs("shop/reviews", false, &[endpoint(21), endpoint(22)]);
     assert!(builder.build_if_changed(world.sources()).expect("news").offered.is_empty());
 }
+
+#[test]
+fn only_exported_services_switch_to_portable_affinity() {
+    let mut world = World::new();
+    world.join(introduction("us-west", "gw-1", "us-west-2", 2));
+    world.export("us-west", "shop/remote", http());
+    world.export("us-west", "shop/namesake", http());
+    for (name, exported) in [("shop/own", true), ("shop/private", false), ("shop/namesake", false)] {
+        world.runs(name, exported, &[]);
+    }
+    let portable = |view: &View, extent| -> Vec<String> {
+        let switched = view.services.values().filter(|one| one.for_extent(extent).portable_affinity.is_some());
+        switched.map(|one| one.name.name.to_string()).collect()
+    };
+
+    let sources = world.sources();
+    let mut builder = Builder::new(ViewSources { has_portable_affinity: false, ..sources.clone() });
+    assert!(portable(builder.view(), Extent::Clusterset).is_empty());
+
+    let view = builder.build_if_changed(sources).expect("a change");
+    assert_eq!(portable(&view, Extent::Clusterset), ["namesake", "own", "remote"]);
+    assert_eq!(portable(&view, Extent::Cluster), ["own", "remote"]);
+}

@@ -144,6 +144,9 @@ impl OpenDestinations<'_> {
             return Some(preferred);
         }
         let kept = match call.affinity {
+            _ if service.portable_affinity.is_some() => {
+                self.pick_portable(service, call, &TriedDestinations::default(), now)
+            }
             Some(key) => traffic.pick_for(service, port, key, now),
             None if service.has_session_affinity => {
                 traffic.pick_for(service, port, call.client.ok_or(balancer.own_client), now)
@@ -163,6 +166,24 @@ impl OpenDestinations<'_> {
             probe_in(&wider.service).inspect(|probe| gate.report_call(&wider, probe.key()))
         });
         Some(probe.unwrap_or(pick))
+    }
+
+    /// Picks the destination of the call's key, if it has one and the service uses portable affinity.
+    fn pick_portable(
+        &self,
+        service: &Arc<Service>,
+        call: &BalancerContext<'_>,
+        tried: &TriedDestinations,
+        now: Instant,
+    ) -> Option<Pick> {
+        let by_address = || service.has_session_affinity.then(|| self.all.balancer.portable_client_key(call.client));
+        self.all.traffic.pick_portable(service, self.all.port, call.affinity.or_else(by_address)?, tried, now)
+    }
+
+    /// Picks the destination of a retry. After an ejection, the call's key leads to the same sidecar through another
+    /// gateway, or to the instance that gets the client's next calls too.
+    pub(super) fn pick_again(&self, call: &BalancerContext<'_>, tried: &TriedDestinations) -> Option<Pick> {
+        self.pick_portable(&self.current_service(), call, tried, Instant::now()).or_else(|| self.pick_untried(tried))
     }
 
     /// Returns the current service, without its closed clusters.

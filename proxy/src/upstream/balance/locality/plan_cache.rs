@@ -4,13 +4,15 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use isthmus_model::decision::comparison::{Group, scope};
 use isthmus_model::decision::failback::{FailbackShares, limit_failback};
 use isthmus_model::decision::plan::standby::decide_standby;
-use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
+use isthmus_model::decision::plan::{
+    AffinityTable, LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan,
+};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
@@ -44,6 +46,9 @@ pub(super) struct CachedPlan {
     shares: FailbackShares,
     pub(super) plan: LocalityPlan,
     pub(super) levels: Vec<Candidates>,
+    /// The destinations for portable affinity, built for the first call with a key. Unlike `levels`, it has all remote
+    /// sidecars, because data planes with different subsets would disagree.
+    pub(super) affinity: OnceLock<AffinityTable<(Proximity, Candidate)>>,
     comparison: Option<Arc<SharedComparison>>,
     /// The clusters to which the comparison may move calls.
     pub(super) receivers: BTreeMap<Group, (Proximity, Candidates)>,
@@ -202,6 +207,7 @@ impl PortBalancer {
             shares,
             plan,
             levels,
+            affinity: OnceLock::new(),
             comparison,
             receivers,
         }

@@ -41,6 +41,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
         has_flat_network: false,
+        has_portable_affinity: true,
         has_brownout_failover: true,
         health_path: None,
         forwarders: Arc::default(),
