@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use isthmus_tests::harness::dns::{Data, RecordType, query_tcp};
 use isthmus_tests::harness::{Loopback, wait_for, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
 use crate::federation::{Cluster, host, metric, port, start, start_with, text};
@@ -59,6 +59,27 @@ async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     assert!(east.cli(["service", "remove", "shop/reviews"]).await.status.success());
     let is_gone = async || east.ask(["services"]).await["services"].as_array().is_some_and(Vec::is_empty);
     wait_until("the service to be gone", is_gone).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn creating_a_service_again_keeps_its_callers_and_priority() {
+    let [east] = start(["us-east"]).await;
+    let [first, second] = [20, 21].map(|number| east.host(number).to_string());
+    let create = ["service", "create", "shop/db", "--port", "tcp=5432", "--at", &first];
+    let file = text(&east.ask(create).await["file"]);
+    let read = || std::fs::read_to_string(&file).expect("it exists");
+    let edits = "# Only the shop.\nexport_to: [us-west]\npriority: 1\n";
+    east.write("shop.db.service.yaml", &(read() + edits));
+
+    let again = east.ask(create.into_iter().chain(["--at", &second])).await;
+    let updated = read();
+    assert!(updated.ends_with(edits), "{updated}");
+    assert_eq!(again["changes"], json!([{"field": "instances", "from": [first], "to": [first, second]}]));
+    east.sees("db", "us-east", 2).await;
+
+    // A flag that contradicts a kept field changes nothing.
+    east.assert_cli_fails(create.into_iter().chain(["--private"]), "need an export").await;
+    assert_eq!(read(), updated);
 }
 
 #[tokio::test(flavor = "multi_thread")]

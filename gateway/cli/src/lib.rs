@@ -42,6 +42,7 @@ mod table;
 mod tap;
 mod token;
 mod top;
+mod yaml_edit;
 
 use std::error::Error;
 use std::fmt::Display;

@@ -3,6 +3,7 @@
 mod create;
 mod list;
 mod show;
+mod update;
 
 use clap::Subcommand;
 

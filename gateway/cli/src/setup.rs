@@ -141,18 +141,6 @@ fn yaml_value<T: DeserializeOwned>(config: &str, key: &str) -> Option<T> {
     T::deserialize(config[key].get(0).unwrap_or(&config[key])).ok()
 }
 
-/// Sets a top-level `key`, and keeps the rest of `config` as the operator has written it.
-fn with_value(config: &str, key: &str, value: &str) -> String {
-    let mut is_replaced = false;
-    let others = config.lines().filter(|line| {
-        if line.starts_with(char::is_alphabetic) {
-            is_replaced = line.starts_with(&format!("{key}:"));
-        }
-        !is_replaced || line.starts_with('#')
-    });
-    others.map(|line| format!("{line}\n")).collect::<String>() + &format!("{key}: {value}\n")
-}
-
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     match (args.command, args.undo.undo) {
         (Some(Command::Gateway(args)), false) => gateway::run(args),

@@ -1,8 +1,9 @@
 //! `isthmus service create` and `delete`: write and remove a short manifest in the local gateway's manifest directory.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,10 +14,14 @@ use isthmus_sources::{ProblemSeverity, ReadOptions};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::update::{ManifestUpdate, update};
 use crate::namespace::Namespace;
 use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
+Run it again with all flags to change a service. It prints the changes, and keeps the fields of the
+file that have no flag, such as export_to and priority.
+
 Examples:
   # An application on this machine
   isthmus service create reviews --port 9080 --health /healthz
@@ -117,18 +122,12 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
     let control = config["listen"]["control"].as_str().and_then(|address| address.parse::<SocketAddr>().ok());
     let own =
         control.ok_or_else(|| CliError::Failed("the gateway does not say its address: give --at".to_owned()))?.ip();
-    let text = args.manifest(&service, own)?;
-    let failed = |error| CliError::Failed(format!("cannot write {}: {error}", file.display()));
-    // Write a draft and rename it, so that the gateway never reads a partial file.
-    let draft = file.with_extension("draft");
-    // The gateway runs as another user.
-    let readable = fs::Permissions::from_mode(0o644);
-    fs::write(&draft, text).and_then(|()| fs::set_permissions(&draft, readable)).map_err(failed)?;
-    if let Err(error) = check(&draft, own) {
-        fs::remove_file(&draft).map_err(failed)?;
-        return Err(error);
+    let ManifestUpdate { text, changes } = updated_manifest(&file, args.manifest(&service, own)?)?;
+    write_manifest(&file, &text, own)?;
+    if matches!(asker.output, Output::Table) {
+        changes.iter().try_for_each(|change| print(&format!("{change}\n")))?;
     }
-    fs::rename(&draft, &file).map_err(failed)?;
+
     let known = wait_until_read(asker, &service, &file.file_name().unwrap_or_default().to_string_lossy()).await?;
     if let Some(taken) = taken_address(asker, &known).await? {
         notify(format_args!(
@@ -137,14 +136,47 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
         ));
     }
     let host = known.host;
-    tell_of(asker, &service, &file, &format!("{service} is offered as {host}:{}", args.port[0].1))
+    let result = json!({"service": service, "file": file, "changes": changes});
+    tell_of(asker, &result, &format!("{service} is offered as {host}:{}", args.port[0].1))
 }
 
 pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
     let service = named(&asker.namespace, name)?;
     let file = file_of(&asker.client.get("/v1/config").await?, &service)?;
     fs::remove_file(&file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
-    tell_of(asker, &service, &file, &format!("{service} is withdrawn"))
+    tell_of(asker, &json!({"service": service, "file": file}), &format!("{service} is withdrawn"))
+}
+
+/// Returns the `stated` manifest, merged into `file` if that exists.
+fn updated_manifest(file: &Path, stated: String) -> Result<ManifestUpdate, CliError> {
+    let updated = match fs::read_to_string(file) {
+        Ok(existing) => update(&existing, &stated),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(ManifestUpdate { text: stated, changes: Vec::new() }),
+        Err(error) => Err(error.to_string()),
+    };
+    updated.map_err(|why| CliError::Failed(format!("cannot update {}, so edit it yourself: {why}", file.display())))
+}
+
+/// Validates a draft and renames it, so that the gateway never reads a partial or invalid file.
+fn write_manifest(file: &Path, text: &str, own: IpAddr) -> Result<(), CliError> {
+    let failed = |error| CliError::Failed(format!("cannot write {}: {error}", file.display()));
+    let draft = file.with_extension("draft");
+    fs::write(&draft, text).and_then(|()| copy_access(file, &draft)).map_err(failed)?;
+    if let Err(error) = check(&draft, own) {
+        fs::remove_file(&draft).map_err(failed)?;
+        return Err(error);
+    }
+    fs::rename(&draft, file).map_err(failed)
+}
+
+/// Gives `draft` the owner and mode of `file`. If that is not possible, all may read it, because the gateway runs as
+/// another user.
+fn copy_access(file: &Path, draft: &Path) -> io::Result<()> {
+    let kept = fs::metadata(file).and_then(|former| {
+        chown(draft, Some(former.uid()), Some(former.gid()))?;
+        Ok(former.permissions())
+    });
+    fs::set_permissions(draft, kept.unwrap_or_else(|_| fs::Permissions::from_mode(0o644)))
 }
 
 /// Validates a manifest as the gateway at `own` would. The gateway would keep an invalid one's last good state.
@@ -191,9 +223,9 @@ async fn read<T: serde::de::DeserializeOwned>(asker: &Asker, path: &str) -> Resu
     serde_json::from_value(asker.client.get(path).await?).map_err(|error| crate::client::unreadable(&error))
 }
 
-fn tell_of(asker: &Asker, service: &ServiceName, file: &Path, text: &str) -> Result<(), CliError> {
+fn tell_of(asker: &Asker, result: &Value, text: &str) -> Result<(), CliError> {
     match asker.output {
-        Output::Json => print(&format!("{:#}\n", json!({"service": service, "file": file}))),
+        Output::Json => print(&format!("{result:#}\n")),
         Output::Table => print(&format!("{text}\n")),
     }
 }

@@ -18,9 +18,10 @@ use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY, GATEWAY_USER};
 use super::{
     Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, execute_or_print,
-    is_marked, redirection, show_start, start, with_value, yaml_value,
+    is_marked, redirection, show_start, start, yaml_value,
 };
 use crate::gateway::TokenArgument;
+use crate::yaml_edit::with_value;
 use crate::{CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\

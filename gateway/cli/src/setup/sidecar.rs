@@ -17,9 +17,10 @@ use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
 use super::{
     Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, execute_or_print,
-    gateway, is_marked, redirection, show_start, start, with_value, yaml_value,
+    gateway, is_marked, redirection, show_start, start, yaml_value,
 };
 use crate::gateway::TokenArgument;
+use crate::yaml_edit::with_value;
 use crate::{Asker, CliError, client, notify};
 
 pub(super) const EXAMPLES: &str = "\

@@ -1,0 +1,158 @@
+//! Applies the flags of `isthmus service create` to a manifest that exists, and keeps everything that has no flag.
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::yaml_edit::{with_value, without_key};
+
+/// The fields that the command's flags decide. A flag that is left out resets its field.
+const FLAG_FIELDS: [&str; 6] = ["port", "ports", "instances", "health", "sidecar", "export"];
+
+/// A manifest's new text, and how it differs from the former one.
+#[derive(Debug)]
+pub(super) struct ManifestUpdate {
+    pub(super) text: String,
+    pub(super) changes: Vec<FieldChange>,
+}
+
+/// The change of one field. Null stands for an absent field without a default.
+#[derive(Debug, Serialize)]
+pub(super) struct FieldChange {
+    field: &'static str,
+    from: Value,
+    to: Value,
+}
+
+impl fmt::Display for FieldChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = |value: &Value| if value.is_null() { "none".to_owned() } else { value.to_string() };
+        write!(f, "{}: {} -> {}", self.field, shown(&self.from), shown(&self.to))
+    }
+}
+
+/// Changes the `existing` manifest to the values in `stated`, which is the manifest of the flags alone.
+///
+/// # Errors
+/// If that would lose or change anything else in the file.
+pub(super) fn update(existing: &str, stated: &str) -> Result<ManifestUpdate, String> {
+    let mut documents: Vec<Value> =
+        serde_saphyr::from_multiple(existing).map_err(|error| format!("it is not valid YAML: {error}"))?;
+    let Some(first) = documents.first_mut() else {
+        return Ok(ManifestUpdate { text: format!("{stated}{existing}"), changes: Vec::new() });
+    };
+    let mut stated: Value = serde_saphyr::from_str(stated).map_err(|error| error.to_string())?;
+    if first["health"].is_object() {
+        stated["health"] = merge_health(first["health"].clone(), &stated["health"]);
+    }
+    let is_same_service = qualified_name(first) == qualified_name(&stated);
+    let fields =
+        first.as_object_mut().filter(|_| is_same_service).ok_or("it does not begin with this service's short form")?;
+
+    let mut text = existing.to_owned();
+    let mut changes = Vec::new();
+    for field in FLAG_FIELDS {
+        let from = fields.get(field).cloned().unwrap_or_else(|| default_of(field));
+        let to = stated.get(field).cloned().unwrap_or_else(|| default_of(field));
+        if from == to {
+            continue;
+        }
+        if to == default_of(field) {
+            text = without_key(&text, field);
+            fields.remove(field);
+        } else {
+            text = with_value(&text, field, &to.to_string());
+            fields.insert(field.to_owned(), to.clone());
+        }
+        changes.push(FieldChange { field, from, to });
+    }
+
+    // The edits know only the usual layout of YAML, so verify their result.
+    if serde_saphyr::from_multiple::<Value>(&text).ok() != Some(documents) {
+        return Err("its fields do not each begin a line".to_owned());
+    }
+    Ok(ManifestUpdate { text, changes })
+}
+
+fn qualified_name(manifest: &Value) -> Option<(&str, &str)> {
+    let name = manifest["service"].as_str()?;
+    Some(name.split_once('/').unwrap_or(("default", name)))
+}
+
+fn default_of(field: &str) -> Value {
+    match field {
+        "sidecar" => false.into(),
+        "export" => true.into(),
+        _ => Value::Null,
+    }
+}
+
+/// Applies `--health` to a check in the long form, whose port, interval and thresholds have no flag.
+fn merge_health(mut check: Value, flag: &Value) -> Value {
+    match (flag.as_str(), check.as_object_mut()) {
+        (None, _) => {}
+        (Some("tcp"), Some(fields)) => drop(fields.remove("path")),
+        (Some(path), Some(fields)) if path.starts_with('/') => drop(fields.insert("path".to_owned(), flag.clone())),
+        _ => return flag.clone(),
+    }
+    check
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STATED: &str = "service: shop/db\nport: 5432\ninstances: [\"10.0.0.1\"]\n";
+
+    fn changes(existing: &str, stated: &str) -> Vec<String> {
+        update(existing, stated).expect("updated").changes.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn everything_without_a_flag_is_kept() {
+        for own in [
+            "# Only the shop.\nexport_to:\n- us-west\npriority: 1 # active\n",
+            "export_to:\n",
+            "health: {path: /primary, every: 1s}\n",
+            "---\nservice: shop/other\nport: 1\ninstances: []\nsidecar: true\n",
+        ] {
+            let existing = format!("{STATED}{own}");
+            let stated = STATED.replace("10.0.0.1", "10.0.0.2");
+            assert_eq!(update(&existing, &stated).expect(own).text, format!("{stated}{own}"));
+            assert_eq!(changes(&existing, &stated), [r#"instances: ["10.0.0.1"] -> ["10.0.0.2"]"#]);
+            assert!(changes(&existing, STATED).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_flag_that_is_left_out_resets_its_field_visibly() {
+        let existing = format!("{STATED}health: tcp\nsidecar: true\nexport: false\n");
+        assert_eq!(update(&existing, STATED).expect("updated").text, STATED);
+        assert_eq!(
+            changes(&existing, STATED),
+            ["health: \"tcp\" -> none", "sidecar: true -> false", "export: false -> true"]
+        );
+    }
+
+    #[test]
+    fn the_health_flag_changes_only_the_path_of_a_detailed_check() {
+        let existing = format!("{STATED}health:\n  every: 1s\n  path: /a\n");
+        for (flag, check) in [("/b", r#"{"every":"1s","path":"/b"}"#), ("tcp", r#"{"every":"1s"}"#)] {
+            let updated = update(&existing, &format!("{STATED}health: {flag}\n")).expect(flag);
+            assert_eq!(updated.text, format!("{STATED}health: {check}\n"));
+        }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_edited_safely_is_refused() {
+        for (existing, why) in [
+            ("service: shop/db\nexport_to: [us-west\n", "not valid YAML"),
+            ("kind: Service\n", "short form"),
+            ("service: shop/other\n", "short form"),
+            ("{service: shop/db, port: 1, export_to: [us-west]}\n", "begin a line"),
+        ] {
+            assert!(update(existing, STATED).expect_err(existing).contains(why), "{existing}");
+        }
+    }
+}
