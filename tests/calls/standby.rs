@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::federation::{GATEWAYS, Program};
+use super::federation::{GATEWAYS, Host, Program};
 use super::ledger::{Call, Kind};
 use super::network::{Network, Outage};
 use super::world::{MACHINES, WRITERS, World};
@@ -43,12 +43,12 @@ fn expect(kind: Kind, at_standby: Option<&[Range<f64>; 2]>, fault: impl AsyncFn(
     });
 }
 
-async fn cut_link(world: &World, millis: u64) {
+async fn cut_link(world: &World, gateway: Host, millis: u64) {
     let duration = Duration::from_millis(millis);
     let outage = Outage { until: Instant::now() + duration, drops: true };
     for caller in [WRITERS, GATEWAYS[0]] {
-        world.network.interrupt(caller.ip(), GATEWAYS[3].ip(), outage);
-        world.network.interrupt(GATEWAYS[3].ip(), caller.ip(), outage);
+        world.network.interrupt(caller.ip(), gateway.ip(), outage);
+        world.network.interrupt(gateway.ip(), caller.ip(), outage);
     }
     sleep(duration).await;
 }
@@ -66,7 +66,7 @@ fn short_losses_do_not_add_up() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
         expect(kind, None, async |world| {
             for millis in [400, 400, 400, 900, 900, 1_500] {
-                cut_link(world, millis).await;
+                cut_link(world, GATEWAYS[3], millis).await;
                 sleep(Duration::from_secs(2)).await;
             }
         });
@@ -83,7 +83,7 @@ fn calls_wait_for_a_short_restart() {
 #[test]
 fn silent_site_is_left_after_the_delay_and_until_it_answers() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
-        expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, 20_000).await);
+        expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, GATEWAYS[3], 20_000).await);
     }
 }
 
@@ -92,4 +92,12 @@ fn site_that_refuses_connections_is_left_after_the_delay() {
     for program in [Program::Gateway, Program::Application] {
         expect(Kind::OrderOverTcp, Some(&[3.0..6.0, 8.0..21.0]), async |world| restart(world, program, 10_000).await);
     }
+}
+
+#[test]
+fn standby_that_answers_first_after_the_callers_own_outage_gets_no_call() {
+    expect(Kind::ImpatientOrder, None, async |world| {
+        let cut = |gateway: usize, millis| cut_link(world, GATEWAYS[gateway], millis);
+        tokio::join!(cut(1, 12_000), cut(2, 12_000), cut(3, 13_000));
+    });
 }

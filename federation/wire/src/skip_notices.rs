@@ -21,6 +21,7 @@ pub fn encode(notice: SkipNotice) -> SkippedCluster {
         Some(SkipReason::NoInstance) => Reason::NoInstance,
         Some(SkipReason::Failing) => Reason::Failing,
         Some(SkipReason::Unreachable) => Reason::Unreachable,
+        Some(SkipReason::Refusing) => Reason::Refusing,
         Some(SkipReason::HangProbe) => Reason::HangProbe,
     };
     SkippedCluster {
@@ -48,6 +49,7 @@ fn decode_one(record: &SkippedCluster) -> Result<SkipNotice, WireError> {
         Reason::NoInstance => Some(SkipReason::NoInstance),
         Reason::Failing => Some(SkipReason::Failing),
         Reason::Unreachable => Some(SkipReason::Unreachable),
+        Reason::Refusing => Some(SkipReason::Refusing),
         Reason::HangProbe => Some(SkipReason::HangProbe),
     };
     Ok(SkipNotice {

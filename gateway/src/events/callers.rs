@@ -76,6 +76,7 @@ fn standby_failover(notice: &SkipNotice, own: &ClusterName) -> Option<(EventKey,
         SkipReason::NoInstance => format!("{left} reported no healthy instance"),
         SkipReason::Failing => format!("the instances in {left} hang or fail every call"),
         SkipReason::Unreachable => format!("no path reached the instances in {left}"),
+        SkipReason::Refusing => format!("the instances in {left} refused connections"),
         SkipReason::HangProbe => format!("clients gave up their calls to {left}"),
     };
     Some(failover_event(&notice.service, TrafficShift { quantifier, from: own, left, to, cause }))

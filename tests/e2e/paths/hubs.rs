@@ -87,12 +87,12 @@ async fn first_call_is_relayed_around_a_new_firewall_and_failover_needs_no_hub()
     wait_for_path(&shop, "plant", "through us-east").await;
 
     east.crash().await;
-    answers_from(shop.at(port::EGRESS), "press", "depot").await;
     // `depot` has never called `plant`.
     wait_until_up(&depot, &plant, true).await;
     active.app.kill9().await.expect("it ran");
     depot.sees("press", "plant", 0).await;
     assert_eq!(write_through(depot.at(port::EGRESS)).await, "depot");
+    answers_from(shop.at(port::EGRESS), "press", "depot").await;
 }
 
 #[tokio::test]

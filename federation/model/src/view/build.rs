@@ -311,7 +311,17 @@ impl ViewSources {
                 variant: Some(VariantId::of(&variant.labels)),
                 capacity: variant.capacity,
             });
-            whole.into_iter().chain(variants).collect::<Vec<_>>()
+            let mut parts: Vec<_> = whole.into_iter().chain(variants).collect();
+            // An active site whose report is missing or old stays a member, so that it is asked before it is skipped.
+            let is_known = cluster.gateways.values().any(|gateway| gateway.has_health_stream);
+            if parts.is_empty() && service.steering.is_some() && !is_known {
+                parts.push(RemoteVariant {
+                    cluster: cluster.name.clone(),
+                    variant: None,
+                    capacity: Capacity::default(),
+                });
+            }
+            parts
         });
         Members { addresses: subset.addresses.clone(), elsewhere: elsewhere.collect(), traffic: subset.traffic.clone() }
     }

@@ -206,9 +206,9 @@ impl<'a> Attempts<'a> {
         if self.destinations.standby_wait_max().is_none() {
             self.engine.holds_until = None;
         }
-        self.destinations.pick_untried(&self.tried).or_else(|| {
+        self.destinations.pick_again(&self.call, &self.tried).or_else(|| {
             self.tried = TriedDestinations::default();
-            self.destinations.pick_untried(&self.tried)
+            self.destinations.pick_again(&self.call, &self.tried)
         })
     }
 

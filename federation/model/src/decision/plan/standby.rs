@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::steered::cluster_sort_key;
 use super::{Upstream, UpstreamKey, WHOLE, remote, uses_export_steering};
+use crate::health::Reach;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
 use crate::service::{Endpoint, TrafficClaim};
@@ -31,6 +32,8 @@ pub enum SkipReason {
     Failing,
     /// Attempts on all paths to its instances have failed for the [`standby_delay`].
     Unreachable,
+    /// Its applications have refused all connections for that time.
+    Refusing,
     /// Clients give up its calls, and a single call tests whether another cluster answers sooner.
     HangProbe,
 }
@@ -72,7 +75,7 @@ impl ExporterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StandbyDecision(Vec<ExporterState>);
 
-/// Opens the best priority that has a cluster without a reason to skip it, or all clusters if there is none. `observed`
+/// Opens the best priority that has a cluster without a reason to skip it. `observed`
 /// returns the reason that the caller itself has found for a cluster. A gateway that counts as down is no reason: that
 /// takes only a few missed heartbeats.
 pub fn decide_standby(
@@ -104,6 +107,8 @@ fn open_for_slice(exporters: &mut [ExporterState], bound: u32, prefers_local: bo
     let available = || exporters.iter().filter(|exporter| exporter.skip_reason.is_none());
     let active = available().map(sort_key).min();
     let stays_local = available().any(is_preferred);
+    let is_unreachable = |exporter: &ExporterState| exporter.skip_reason == Some(SkipReason::Unreachable);
+    let first_unreachable = exporters.iter().filter(|exporter| is_unreachable(exporter)).map(sort_key).min();
 
     for exporter in exporters {
         let is_active = active.is_some_and(|(_, rank)| rank == exporter.rank());
@@ -111,7 +116,10 @@ fn open_for_slice(exporters: &mut [ExporterState], bound: u32, prefers_local: bo
         // A failed cluster stays open for the calls that test its recovery. One without a healthy instance does not,
         // because a retry would reach a former primary as the last resort.
         let has_instance = exporter.skip_reason != Some(SkipReason::NoInstance);
-        exporter.is_open |= is_active || active.is_none() || (has_instance && (is_ahead || is_preferred(exporter)));
+        let is_fallback = active.is_none() || (has_instance && (is_ahead || is_preferred(exporter)));
+        // If the caller's own network has failed, the site that answers first afterwards must not win a race.
+        let awaits_probe = is_unreachable(exporter) && first_unreachable < Some(sort_key(exporter));
+        exporter.is_open |= is_active || (is_fallback && !awaits_probe);
         exporter.is_skipped |= is_ahead && !is_active && !stays_local;
     }
 }
@@ -137,6 +145,11 @@ impl StandbyDecision {
         // A plan has the local instances of a federated service only if they are exported.
         open.federated = true;
         open.exported_here = self.is_open(None);
+        // A call waits for the standby instead of using an instance that fails its health check as the last resort.
+        if self.has_closed_standby() {
+            let checked = |one: &Endpoint| Endpoint { ready: one.has_healthy_port(), ..one.clone() };
+            open.endpoints = service.endpoints.iter().map(checked).collect();
+        }
         open
     }
 
@@ -154,6 +167,12 @@ impl StandbyDecision {
         let first = empty.filter_map(|exporter| exporter.cluster.as_deref()).take(ASKED_CLUSTERS_MAX);
         first.filter(|cluster| !cluster.gateways.values().any(|gateway| gateway.has_health_stream))
     }
+
+    /// Whether one of these clusters may still answer: the gateway has not failed to reach it.
+    #[must_use]
+    pub fn awaits_report(&self) -> bool {
+        self.clusters_to_ask().flat_map(|cluster| cluster.gateways.values()).any(|gateway| gateway.reach != Reach::Down)
+    }
 }
 
 fn healthy_endpoints(service: &Service, port: u16) -> impl Iterator<Item = &Endpoint> {
@@ -163,7 +182,8 @@ fn healthy_endpoints(service: &Service, port: u16) -> impl Iterator<Item = &Endp
 
 /// Lists the clusters that offer `port`, all closed.
 fn exporters(service: &Service, port: u16) -> impl Iterator<Item = ExporterState> {
-    let local = service.offers_local_instances().then(|| (None, healthy_endpoints(service, port).next().is_some()));
+    let is_local = service.exported_here || (service.offers_local_instances() && !service.endpoints.is_empty());
+    let local = is_local.then(|| (None, healthy_endpoints(service, port).next().is_some()));
     let remotes = service.remotes.iter().filter(move |remote| remote.ports.contains(&port));
     let remotes = remotes.map(|remote| (Some(remote.cluster.clone()), remote.capacity.ready > 0));
     let steering = service.steering().filter(|_| uses_export_steering(service, port));

@@ -252,6 +252,7 @@ impl OpenDestinations<'_> {
                 let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
                 let first = suspicion.watch_attempt(alive.as_mut(), None).await;
                 if !matches!(first, WatchOutcome::Ended(true)) && callee.key != suspect {
+                    self.record_overdue(callee.key, Instant::now());
                     wants_next.notify_one();
                 }
                 if let WatchOutcome::Ended(is_alive) = first { is_alive } else { alive.await }

@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use isthmus_model::decision::comparison::Group;
 use isthmus_model::decision::plan::standby::{
-    SkipNotice, SkipReason, StandbyDecision, decide_standby, paths_to_instances, standby_delay,
+    SkipNotice, SkipReason, StandbyDecision, decide_standby, paths_to_instances,
 };
 use isthmus_model::decision::plan::{UpstreamKey, plan};
-use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::{Extent, Service, Site};
 use outage::ClusterOutage;
@@ -28,8 +27,8 @@ use crate::upstream::balance::load::UpstreamState;
 use crate::upstream::balance::outliers::OutlierRecord;
 use crate::upstream::session::SessionPool;
 
-/// The round trip between a relay and the cluster behind it, until a session has measured it: that of a satellite link.
-const RELAYED_ROUND_TRIP_ASSUMED: Duration = Duration::from_millis(700);
+/// The longest wait for a cluster's report. The gateway begins to ask within 1.5 s, and needs up to six round trips.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(6);
 /// The pause of the calls after which the gateway may have stopped watching their clusters, which it does for a minute.
 const WATCHED_AFTER_CALL: Duration = Duration::from_secs(50);
 /// The lifetime of a decision while instances are ejected for errors, because that evidence expires.
@@ -116,10 +115,8 @@ impl StandbyGate {
 
         let failing = self.failing_instances(service, now);
         let decision = decide_standby(service, self.port, |cluster| {
-            if state.outages.get(&cluster.cloned()).is_some_and(ClusterOutage::is_unreachable) {
-                return Some(SkipReason::Unreachable);
-            }
-            self.has_only(&failing, service, cluster).then_some(SkipReason::Failing)
+            let outage = state.outages.get(&cluster.cloned()).and_then(ClusterOutage::skip_reason);
+            outage.or_else(|| self.has_only(&failing, service, cluster).then_some(SkipReason::Failing))
         });
         let open = match cached {
             Some(cached) if cached.open.decision == decision => cached.open.clone(),
@@ -168,14 +165,10 @@ impl StandbyGate {
     /// Asks the gateway for current reports of the clusters that are skipped on old ones. Returns whether calls should
     /// wait for them. They wait once: the gateway goes on watching these clusters while calls continue.
     pub(in crate::upstream::balance) fn ask_skipped_clusters(&self, open: &OpenClusters) -> bool {
-        let mut wait = Duration::ZERO;
         for cluster in open.decision.clusters_to_ask() {
             self.notify(Some(&cluster.name), None);
-            let is_relayed = cluster.gateways.values().any(|one| one.is_indirect && one.reach != Reach::Down);
-            let round_trip = if is_relayed { RELAYED_ROUND_TRIP_ASSUMED } else { Duration::ZERO };
-            wait = wait.max(standby_delay(&open.service, round_trip));
         }
-        self.state.lock().calling_since.elapsed() < wait
+        open.decision.awaits_report() && self.state.lock().calling_since.elapsed() < REPORT_WAIT_MAX
     }
 
     /// Tells the gateway if a call to `key` goes to a standby.
@@ -225,6 +218,7 @@ impl StandbyGate {
                 cluster,
                 since: attempt.since,
                 noticed_at: now,
+                round_trip: sessions.path_times(attempt.key).and_then(|times| times.ping),
             };
             tokio::spawn(probes.run());
         }
@@ -238,18 +232,21 @@ impl StandbyGate {
     fn update_outage<T>(&self, cluster: &Group, change: impl FnOnce(&mut ClusterOutage) -> T) -> T {
         let mut state = self.state.lock();
         let known = state.outages.remove(cluster);
-        let was_unreachable = known.as_ref().is_some_and(ClusterOutage::is_unreachable);
+        let reason_before = known.as_ref().and_then(ClusterOutage::skip_reason);
         let mut outage = known.filter(|outage| !outage.has_expired(state.last_call_at.elapsed())).unwrap_or_default();
         let result = change(&mut outage);
 
-        if outage.is_unreachable() != was_unreachable {
+        if outage.skip_reason() != reason_before {
             let service = &self.traffic.service;
             let name = cluster.as_ref().map_or("this cluster", ClusterName::as_str);
-            if was_unreachable {
-                self.readmit(cluster.as_ref());
-                tracing::info!(%service, cluster = name, "an unreachable cluster gets calls again");
+            if let Some(reason) = outage.skip_reason() {
+                tracing::warn!(%service, cluster = name, ?reason, "all attempts at a cluster have failed");
             } else {
-                tracing::warn!(%service, cluster = name, "no path reaches a cluster's instances: calls may skip it");
+                tracing::info!(%service, cluster = name, "a failed cluster may get calls again");
+                self.readmit(cluster.as_ref());
+                if reason_before == Some(SkipReason::Unreachable) {
+                    state.outages.values_mut().for_each(|other| other.restart_delay(Instant::now()));
+                }
             }
             self.traffic.generation.fetch_add(1, Ordering::AcqRel);
         }

@@ -4,7 +4,6 @@ use super::super::plan;
 use super::super::steered::tests::{ALL_READY, UNSTEERED, any_standing, priority, share, shares, steered_service};
 use super::super::tests::{PORT, remote, service, with_sidecars};
 use super::*;
-use crate::health::Reach;
 use crate::name::locality::Proximity;
 
 fn label(cluster: Option<&ClusterName>) -> &str {
@@ -37,7 +36,7 @@ fn standby_opens_only_when_every_better_cluster_is_skipped() {
         (ladder, [4, 0, 4, 4], "", "c2"),
         (ladder, ALL_READY, "c1", "c1 c2"),
         (ladder, [4, 4, 0, 4], "c1", "c1 c3"),
-        (ladder, ALL_READY, "c1 c2 c3 own", "c1 c2 c3 own"),
+        (ladder, ALL_READY, "c1 c2 c3 own", "c1"),
         (pair, ALL_READY, "c1", "c1 c2"),
         (pair, ALL_READY, "c1 c2", "c1 c2 own"),
         (canary, ALL_READY, "c1", "c1 c2"),
@@ -66,6 +65,30 @@ fn former_primary_that_fails_its_check_is_no_last_resort() {
     let mut service = steered_service([1, 2, 3, 3].map(priority), ALL_READY);
     service.endpoints = service.endpoints.iter().map(|one| Endpoint { silent: [PORT].into(), ..one.clone() }).collect();
     assert_eq!(reachable(&service, ""), "c1");
+}
+
+#[test]
+fn unhealthy_instance_of_the_active_site_is_no_last_resort() {
+    let mut service = steered_service([1, 2, 3, 3].map(priority), ALL_READY);
+    Arc::make_mut(&mut service.endpoints)[0].silent.insert(PORT);
+    let levels = plan(&decide(&service, "").restrict(&service), PORT, None, |_| false).levels;
+    assert_eq!(levels[0].destinations.len(), 3);
+}
+
+#[test]
+fn caller_without_instances_of_a_subset_is_not_its_active_site() {
+    let whole = steered_service([UNSTEERED, priority(10), priority(20), priority(30)], ALL_READY);
+    let subset = Service { federated: false, exported_here: false, endpoints: Arc::default(), ..whole };
+    assert_eq!(decide(&subset, "").skipped_for(Some(&subset.remotes[0].cluster.name)), None);
+}
+
+#[test]
+fn calls_do_not_wait_for_the_report_of_a_site_that_is_down() {
+    for (reach, waits) in [(Reach::Up, true), (Reach::Unknown, true), (Reach::Down, false)] {
+        let mut empty = remote(1, Proximity::OtherRegion, &[reach], 0, 1);
+        Arc::make_mut(&mut empty.cluster).gateways.values_mut().for_each(|gateway| gateway.has_health_stream = false);
+        assert_eq!(decide(&service(0, 0, vec![empty]), "").awaits_report(), waits, "{reach:?}");
+    }
 }
 
 #[test]

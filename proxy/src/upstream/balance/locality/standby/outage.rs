@@ -5,6 +5,7 @@
 //! | reachable | an attempt fails or is overdue | suspected, and probes begin |
 //! | suspected | the delay is over, and each instance is silent or has refused a call since | unreachable |
 //! | suspected, unreachable | a probe reaches an instance that has refused no call | reachable |
+//! | unreachable, without refusals | another such cluster answers | suspected, with a new delay |
 //!
 //! A probe only opens a session, so it says nothing about an application that refuses connections. Only calls test
 //! that, and an answered call removes the whole record.
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::decision::plan::standby::SkipReason;
 use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;
 use tokio::time::Instant;
 
@@ -33,6 +35,8 @@ enum OutageState {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ClusterOutage {
     state: OutageState,
+    /// When the delay began again.
+    restarted_at: Option<Instant>,
     /// The time of each instance's last refusal, by [`UpstreamKey::instance`].
     refusals: BTreeMap<UpstreamKey, Instant>,
 }
@@ -50,6 +54,21 @@ impl ClusterOutage {
         matches!(self.state, OutageState::Unreachable(_))
     }
 
+    pub(super) fn skip_reason(&self) -> Option<SkipReason> {
+        let reason = if self.refusals.is_empty() { SkipReason::Unreachable } else { SkipReason::Refusing };
+        self.is_unreachable().then_some(reason)
+    }
+
+    /// Begins the delay again, because the silence may have been a failure of the caller's own network.
+    pub(super) fn restart_delay(&mut self, now: Instant) {
+        if let OutageState::Unreachable(since) = self.state
+            && self.refusals.is_empty()
+        {
+            self.state = OutageState::Suspected(since);
+            self.restarted_at = Some(now);
+        }
+    }
+
     pub(super) fn has_refused(&self, key: &UpstreamKey) -> bool {
         self.refusals.contains_key(&key.instance())
     }
@@ -64,6 +83,7 @@ impl ClusterOutage {
         let is_first = self.state == OutageState::Reachable;
         if is_first {
             self.state = OutageState::Suspected(since);
+            self.restarted_at = None;
         }
         is_first
     }
@@ -81,7 +101,8 @@ impl ClusterOutage {
         match (self.state, refusals) {
             (OutageState::Reachable, _) | (_, None) => self.state = OutageState::Reachable,
             (OutageState::Suspected(since), Some(refusals)) => {
-                if refusals.into_iter().chain([now]).all(|failed_at| failed_at >= since + delay) {
+                let due_at = self.restarted_at.unwrap_or(since) + delay;
+                if refusals.into_iter().chain([now]).all(|failed_at| failed_at >= due_at) {
                     self.state = OutageState::Unreachable(since);
                 }
             }

@@ -13,7 +13,7 @@ use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{ClusterOutage, RELAYED_ROUND_TRIP_ASSUMED, StandbyGate};
+use super::{ClusterOutage, StandbyGate};
 use crate::upstream::session::{SessionPool, SessionTarget};
 use crate::upstream::stall::Suspicion;
 
@@ -24,6 +24,8 @@ const UNREACHABLE_ROUND: Duration = Duration::from_secs(1);
 const FIRST_ROUND_WIDTHS: [usize; 2] = [2, 8];
 /// The most paths in a round: the sidecars that a data plane uses in a cluster, through two gateways.
 const ROUND_WIDTH_MAX: usize = 32;
+/// The round trip between a relay and the cluster behind it, until a session has measured it: that of a satellite link.
+const RELAYED_ROUND_TRIP_ASSUMED: Duration = Duration::from_millis(700);
 
 /// The probes of one outage.
 pub(super) struct OutageProbes {
@@ -36,6 +38,8 @@ pub(super) struct OutageProbes {
     pub(super) since: Instant,
     /// When the outage was noticed. Only later answers count.
     pub(super) noticed_at: Instant,
+    /// The round trip of the failed path, if it had a session. It is kept, because the gateway soon offers other paths.
+    pub(super) round_trip: Option<Duration>,
 }
 
 impl OutageProbes {
@@ -62,22 +66,24 @@ impl OutageProbes {
             return None;
         }
         self.with_outage(|outage| paths.sort_by_cached_key(|path| outage.has_refused(&path.key(self.gate.port))))?;
+        let is_complete = width >= paths.len().min(ROUND_WIDTH_MAX);
         paths.truncate(width);
 
         let mut answered = Vec::new();
+        let mut is_back = false;
         let probes: FuturesUnordered<_> = paths.iter().map(|path| self.probe(path)).collect();
         let mut probes = pin!(probes.take_until(sleep_until(ends_at)));
-        while let Some(result) = probes.next().await {
+        while !is_back && let Some(result) = probes.next().await {
             let Some(key) = result else { continue };
-            let is_back = !self.with_outage(|outage| outage.has_refused(&key))?;
+            is_back = !self.with_outage(|outage| outage.has_refused(&key))?;
             answered.push(key);
-            if is_back {
-                break;
-            }
         }
 
-        let delay = standby_delay(&self.service, self.round_trip(&paths));
-        self.with_outage(|outage| outage.record_probes(&answered, delay, Instant::now()))?;
+        if is_back || is_complete {
+            let round_trip = self.round_trip.unwrap_or_else(|| self.estimate_round_trip(&paths));
+            let delay = standby_delay(&self.service, round_trip);
+            self.with_outage(|outage| outage.record_probes(&answered, delay, Instant::now()))?;
+        }
         sleep_until(ends_at).await;
         Some(())
     }
@@ -96,7 +102,7 @@ impl OutageProbes {
     }
 
     /// Returns the round trip to the cluster: that of its sessions, or an estimate from the dials that still run.
-    fn round_trip(&self, paths: &[Upstream]) -> Duration {
+    fn estimate_round_trip(&self, paths: &[Upstream]) -> Duration {
         let mut measured = None;
         let mut estimated = Duration::ZERO;
         for path in paths {
