@@ -3,7 +3,7 @@
 //! | phase | the gateway | its sidecars |
 //! | --- | --- | --- |
 //! | distribute | trusts the new root | have acknowledged a view with the new root |
-//! | re-issue | has certificates of the new root | have a certificate of the new intermediate |
+//! | re-issue | has certificates of the new root, and uses them at relays and hubs | have a certificate of the new intermediate |
 //!
 //! A sidecar that lags is detached, reattaches and gets everything again. Eventually the gateway stops waiting, so that
 //! one broken sidecar cannot keep a federation from retiring a root.
@@ -29,6 +29,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a restarted gateway waits for its sidecars to reattach, so that they do not miss the new root: a sidecar's
 /// longest backoff (2 s), 5 s for a failed connection to another gateway, and 5 s for the `Hello`.
 const RETURN_WITHIN: Duration = Duration::from_secs(12);
+/// How long relay attachments and health streams may take to move to connections with the new certificate. They need a
+/// few round trips; a stream that takes longer leads to a peer that is down.
+const STREAMS_MOVE_WITHIN: Duration = Duration::from_secs(10);
 /// How long a sidecar may take to meet a requirement before it is detached.
 const SIDECAR_PATIENCE: Duration = Duration::from_secs(30);
 /// After this long, the gateway continues without the lagging sidecars. Detached ones have had time to reattach and be
@@ -75,10 +78,16 @@ enum RotationStep {
 }
 
 /// Decides the next step. `pending_sidecars` sidecars still fail the requirement that was set `since_asked` ago; the
-/// gateway started `since_start` ago.
-fn next_step(pending_sidecars: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
+/// gateway started `since_start` ago. `has_old_streams` is whether streams still use its previous certificate.
+fn next_step(
+    pending_sidecars: usize,
+    has_old_streams: bool,
+    since_asked: Duration,
+    since_start: Duration,
+) -> RotationStep {
     match pending_sidecars {
         _ if since_start < RETURN_WITHIN => RotationStep::Wait,
+        _ if has_old_streams && since_asked < STREAMS_MOVE_WITHIN => RotationStep::Wait,
         0 => RotationStep::Acknowledge,
         _ if since_asked >= GIVEN_UP_AFTER => RotationStep::Acknowledge,
         _ if since_asked >= SIDECAR_PATIENCE => RotationStep::Detach,
@@ -171,7 +180,7 @@ impl OwnRotation {
         since_start: Duration,
     ) {
         let lacking = self.attached.count_noncompliant(wanted);
-        match next_step(lacking, since_asked, since_start) {
+        match next_step(lacking, self.identity.has_outdated_leases(), since_asked, since_start) {
             RotationStep::Wait => {}
             RotationStep::Detach => self.attached.detach_lacking(wanted, SIDECAR_PATIENCE),
             RotationStep::Acknowledge => {
@@ -207,11 +216,17 @@ mod tests {
     #[test]
     fn rotation_waits_for_lagging_sidecars_then_detaches_them_and_proceeds() {
         let (just, long) = (Duration::ZERO, RETURN_WITHIN);
-        assert_eq!(next_step(0, just, just), RotationStep::Wait, "its sidecars may be on their way back");
-        assert_eq!(next_step(0, just, long), RotationStep::Acknowledge);
-        assert_eq!(next_step(1, just, long), RotationStep::Wait);
-        assert_eq!(next_step(1, SIDECAR_PATIENCE, long), RotationStep::Detach);
-        assert_eq!(next_step(1, GIVEN_UP_AFTER, long), RotationStep::Acknowledge);
+        assert_eq!(next_step(0, false, just, just), RotationStep::Wait, "its sidecars may be on their way back");
+        assert_eq!(next_step(0, false, just, long), RotationStep::Acknowledge);
+        assert_eq!(next_step(1, false, just, long), RotationStep::Wait);
+        assert_eq!(next_step(1, false, SIDECAR_PATIENCE, long), RotationStep::Detach);
+        assert_eq!(next_step(1, false, GIVEN_UP_AFTER, long), RotationStep::Acknowledge);
+    }
+
+    #[test]
+    fn rotation_waits_a_limited_time_for_streams_with_the_old_certificate() {
+        assert_eq!(next_step(0, true, Duration::ZERO, RETURN_WITHIN), RotationStep::Wait);
+        assert_eq!(next_step(0, true, STREAMS_MOVE_WITHIN, RETURN_WITHIN), RotationStep::Acknowledge);
     }
 
     #[test]

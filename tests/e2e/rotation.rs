@@ -53,11 +53,9 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
         let report = load.stop().await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
     }
-    // Their connections were closed when the old root was removed, and reopened before either peer counted as lost.
-    for (cluster, peer) in [(&mut east, "us-west"), (&mut west, "us-east")] {
+    // The gateways moved to connections with their new certificates, and neither counted as lost meanwhile.
+    for cluster in [&mut east, &mut west] {
         let log = cluster.process().stderr();
-        let cut = format!("its peer is no longer trusted peer=spiffe://{peer}.{DOMAIN}/gateway/gw-1");
-        assert!(log.contains(&cut), "{log}");
         assert!(!log.contains("a gateway is down"), "{log}");
     }
 

@@ -17,6 +17,7 @@ mod former;
 mod guarded;
 mod ingress;
 mod istio;
+mod lease;
 mod peer;
 mod pinned;
 mod public;
@@ -46,6 +47,7 @@ pub use former::FormerIdentity;
 pub use guarded::AbortableStream;
 pub use ingress::{ClientAuthorities, IngressTls, IngressTlsOptions};
 pub use istio::{IstioCredentials, istio_csr};
+pub use lease::CredentialsLease;
 pub use peer::TlsPeer;
 pub use pinned::{pinned_client_config, unverified_client_config};
 pub use public::{InlineCertificate, LoadedCertificates, PublicCertificates};
@@ -98,6 +100,7 @@ struct IdentityState {
     credentials: Option<Credentials>,
     /// The number of times that the credentials were set.
     renewals: u64,
+    leases: lease::CredentialsLeases,
     trust: Option<Arc<TrustBundle>>,
     /// The credentials as a server presents them: with the root, which a client at first contact checks against its
     /// token.
@@ -125,6 +128,7 @@ impl LiveIdentity {
         self.update_state(|state| {
             state.credentials = Some(credentials);
             state.renewals += 1;
+            state.leases.record_renewal();
         });
         Ok(())
     }

@@ -191,7 +191,7 @@ impl Dialer {
 
     fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<DialRoute>>) -> PeerLink {
         let (seed, connector, peer) = (score(self.connector.identity.id(), peer), self.connector.clone(), peer.clone());
-        PeerLink::new(seed, move |monitor| {
+        PeerLink::new(seed, self.connector.identity.clone(), move |monitor| {
             connector.open_channel(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
         })
     }

@@ -7,10 +7,13 @@
 use std::future::pending;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use isthmus_identity::LiveIdentity;
+use isthmus_identity::tls::CredentialsLease;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_runtime::delegate_write;
 use isthmus_wire::peer::Filler;
@@ -62,6 +65,9 @@ const IDLE_BACKOFF: (u32, Duration) = (4, Duration::from_secs(300));
 pub struct PeerLink {
     shared: Arc<SharedLink>,
     channel: Arc<ChannelSlot>,
+    identity: LiveIdentity,
+    /// The identity's number of renewals when the channel was last used.
+    renewals: Arc<AtomicU64>,
     open: Arc<dyn Fn(Monitor) -> Channel + Send + Sync>,
 }
 
@@ -98,18 +104,51 @@ impl SharedLink {
 
 impl PeerLink {
     /// Creates a link. `seed` must differ between links, so that their timers do not fire together.
-    pub(super) fn new(seed: u64, open: impl Fn(Monitor) -> Channel + Send + Sync + 'static) -> Self {
-        Self { shared: SharedLink::new(seed), channel: Arc::default(), open: Arc::new(open) }
+    pub(super) fn new(
+        seed: u64,
+        identity: LiveIdentity,
+        open: impl Fn(Monitor) -> Channel + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            shared: SharedLink::new(seed),
+            channel: Arc::default(),
+            identity,
+            renewals: Arc::default(),
+            open: Arc::new(open),
+        }
     }
 
     /// Returns the channel for one call. The caller must start the call at once, because the liveness check starts
-    /// here.
+    /// here. After a renewal of this gateway's certificate the channel is a new one, and the previous connection closes
+    /// when its last call ends.
     #[must_use]
     pub fn channel(&self) -> Channel {
         self.keep_open();
         self.check_liveness();
         let monitor = || Monitor { shared: self.shared.clone(), channel: Some(Arc::downgrade(&self.channel)) };
-        self.channel.lock().get_or_insert_with(|| (self.open)(monitor())).clone()
+        let mut channel = self.channel.lock();
+        let renewals = self.identity.renewals();
+        if self.renewals.swap(renewals, Ordering::Relaxed) != renewals {
+            *channel = None;
+        }
+        channel.get_or_insert_with(|| (self.open)(monitor())).clone()
+    }
+
+    /// Returns the lease for a stream that is about to be opened. Once the credentials are replaced, the caller opens
+    /// the stream again, and then drops the previous stream and its lease.
+    #[must_use]
+    pub fn lease_credentials(&self) -> CredentialsLease {
+        self.identity.lease_credentials()
+    }
+
+    /// Completes once the leased credentials are replaced, and a connection with the new ones works. Until then, the
+    /// lease's stream is better off where it is.
+    pub async fn wait_for_renewed_connection(&self, lease: &mut CredentialsLease) {
+        lease.replaced().await;
+        let mut backoff = self.backoff();
+        while ping(self.channel()).await.is_err() {
+            backoff.wait_after_failure().await;
+        }
     }
 
     /// Restarts the idle timeout, to keep the connection open for a long-lived stream.
@@ -406,7 +445,7 @@ mod tests {
     use super::*;
 
     fn link() -> PeerLink {
-        PeerLink::new(1, |_| Endpoint::from_static("http://gateway").connect_lazy())
+        PeerLink::new(1, LiveIdentity::new(), |_| Endpoint::from_static("http://gateway").connect_lazy())
     }
 
     #[tokio::test(start_paused = true)]

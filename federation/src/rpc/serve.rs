@@ -217,18 +217,34 @@ mod tests {
         })
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn connection_with_valid_certificate_but_no_authorized_call_is_closed() {
+    /// Returns the server's end of a connection between two gateways, the client's end, and the server's identity.
+    async fn connection() -> (PeerStream<tokio::io::DuplexStream>, impl AsyncRead, LiveIdentity) {
         let [east, west] = gateways();
         let (here, there) = tokio::io::duplex(1 << 16);
         let acceptor = TlsAcceptor::from(west.server_config(ClientAuth::Required, &[b"h2"]));
         let connector = TlsConnector::from(east.client_config(Arc::new(|_: &SpiffeId| true), &[b"h2"]));
         let name = ServerName::try_from("gateway.us-west.acme.mesh").expect("a name");
         let (accepted, connected) = tokio::join!(acceptor.accept(there), connector.connect(name, here));
-        let (mut stream, _silent) = (PeerStream::new(accepted.expect("a peer"), &west, None), connected.expect("open"));
+        (PeerStream::new(accepted.expect("a peer"), &west, None), connected.expect("open"), west)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_with_valid_certificate_but_no_authorized_call_is_closed() {
+        let (mut stream, _silent, _server) = connection().await;
         assert!(stream.caller.peer.is_some(), "it shows a certificate");
         let began = Instant::now();
         stream.read_u8().await.expect_err("cut");
         assert_eq!(began.elapsed(), PROOF_WITHIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_is_closed_when_the_root_of_its_certificate_is_retired() {
+        let (mut stream, _silent, server) = connection().await;
+        let domain = "acme.mesh".parse::<FederationDomain>().expect("valid");
+        let next = RootAuthority::create(&domain, SystemTime::now()).expect("a root");
+        server.set_trust(TrustBundle::new(domain, vec![next.certificate().to_vec()]).expect("a bundle"));
+        let began = Instant::now();
+        stream.read_u8().await.expect_err("cut");
+        assert!(began.elapsed() < PROOF_WITHIN);
     }
 }

@@ -5,20 +5,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
 use isthmus_federation::link::LinkBackoff;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::Segments;
 use isthmus_identity::LiveIdentity;
+use isthmus_identity::tls::CredentialsLease;
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_proxy::net::socket::enable_keepalive;
 use isthmus_proxy::net::tcp::TcpStream;
-use isthmus_wire::peer::Heartbeat;
 use isthmus_wire::peer::relay_client::RelayClient;
+use isthmus_wire::peer::{DialBack, Heartbeat};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
@@ -26,8 +27,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection};
-use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::{Code, Status, Streaming};
 
 use super::GatewayConnector;
 use super::task::TaskReporter;
@@ -63,6 +64,14 @@ pub(crate) struct DialBackReceiver {
     pub(crate) connections: mpsc::Receiver<(TcpStream, CancellationToken)>,
     /// Changes when a relay stops.
     pub(crate) relay_stopped: watch::Receiver<()>,
+}
+
+/// An open attachment to a relay.
+struct AttachmentStream {
+    orders: Streaming<DialBack>,
+    lease: CredentialsLease,
+    /// Ends the heartbeats, which the channel would otherwise keep sending.
+    _detach: DropGuard,
 }
 
 impl Attacher {
@@ -112,9 +121,35 @@ impl Attacher {
         outlet: &TaskReporter<Option<String>>,
         backoff: &mut LinkBackoff,
     ) -> Result<(), Status> {
-        // Dropping the guard ends the heartbeat stream, which the channel would otherwise keep sending.
+        let mut stream = self.open_stream(relay, outlet).await?;
+        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway for dial-back connections");
+        outlet.report(None);
+        backoff.reset();
+        let link = self.dialer.link(relay);
+        let mut waiting = JoinSet::new();
+        loop {
+            tokio::select! {
+                ended = self.serve_orders(&mut stream.orders, relay, hop, &mut waiting) => return ended,
+                () = link.wait_for_renewed_connection(&mut stream.lease) => {}
+            }
+
+            // The relay will close this stream's connection with the old certificate or its root. Serve the stream
+            // until a new one has replaced it, which may also end it.
+            let serving = self.serve_orders(&mut stream.orders, relay, hop, &mut waiting);
+            stream = tokio::select! {
+                opened = self.open_stream(relay, outlet) => opened?,
+                never = serving.then(|_| std::future::pending()) => never,
+            };
+        }
+    }
+
+    async fn open_stream(
+        &self,
+        relay: &PeerAddress,
+        outlet: &TaskReporter<Option<String>>,
+    ) -> Result<AttachmentStream, Status> {
         let attached = CancellationToken::new();
-        let _detach = attached.clone().drop_guard();
+        let detach = attached.clone().drop_guard();
         let heartbeats = stream::unfold((outlet.watch_interval(), Duration::ZERO), |(mut pauses, last)| async move {
             let _ = timeout(last, pauses.changed()).await;
             let next = *pauses.borrow_and_update();
@@ -122,13 +157,21 @@ impl Attacher {
             Some((Heartbeat { quiet_for_ms }, (pauses, next)))
         });
         let link = self.dialer.link(relay);
+        let lease = link.lease_credentials();
         let mut client = RelayClient::new(link.channel());
         let heartbeats = heartbeats.inspect(move |_| link.keep_open());
-        let mut orders = client.attach(heartbeats.take_until(attached.cancelled_owned())).await?.into_inner();
-        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway for dial-back connections");
-        outlet.report(None);
-        backoff.reset();
-        let mut waiting = JoinSet::new();
+        let orders = client.attach(heartbeats.take_until(attached.cancelled_owned())).await?.into_inner();
+        Ok(AttachmentStream { orders, lease, _detach: detach })
+    }
+
+    /// Dials back for each order, until the stream ends. `waiting` holds the connections that are not used yet.
+    async fn serve_orders(
+        &self,
+        orders: &mut Streaming<DialBack>,
+        relay: &PeerAddress,
+        hop: &impl Fn() -> Option<Hop>,
+        waiting: &mut JoinSet<()>,
+    ) -> Result<(), Status> {
         while let Some(order) = orders.message().await? {
             let Ok(ticket) = order.ticket.parse::<Label>() else {
                 self.drain_tokens.lock().remove(&relay.cluster).inspect(CancellationToken::cancel);

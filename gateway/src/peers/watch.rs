@@ -103,21 +103,32 @@ impl WatchedPeer {
         // `lenient` is the number of failed attempts to open the stream that are still tolerated before the peer is
         // marked down.
         let (mut lenient, mut backoff, began) = (0, self.link.backoff(), Instant::now());
+        // The stream from before a certificate renewal stays open until the next one is: a hub passes on only the
+        // summaries of gateways that watch it.
+        let mut outdated = None;
         loop {
             let request = self.build_request(&mut pace);
-            match self
+            let lease = self.link.lease_credentials();
+            let opened = self
                 .wait_or_mark_down(
                     health::watch(self.link.channel(), request),
                     (Duration::ZERO, 4),
                     "health request timed out",
                 )
-                .await
-            {
-                Some(Ok(stream)) => {
+                .await;
+            drop(outdated.take());
+            match opened.map(|opened| opened.map(|stream| (stream, lease))) {
+                Some(Ok((mut stream, mut lease))) => {
                     let ended = tokio::select! {
-                        ended = self.read_stream(stream, request, &mut pace) => ended,
+                        ended = self.read_stream(&mut stream, request, &mut pace) => ended,
+                        () = self.link.wait_for_renewed_connection(&mut lease) => {
+                            outdated = Some((stream, lease));
+                            lenient = REOPENINGS;
+                            continue;
+                        }
                         never = self.measure_round_trips() => match never {},
                     };
+                    drop((stream, lease));
                     match ended {
                         // Reconnect at once: a gateway closes connections whose certificate is from a retired root CA,
                         // but accepts new connections.
@@ -215,7 +226,7 @@ impl WatchedPeer {
     /// Reads a stream to its end, and returns how it ended.
     async fn read_stream(
         &self,
-        mut stream: Updates,
+        stream: &mut Updates,
         mut request: HealthRequest,
         pace: &mut WatchPacing,
     ) -> HealthStreamEnd {

@@ -115,6 +115,16 @@ impl RelayAttachment {
         *self.pool.lock() = None;
     }
 
+    /// Ends an earlier attachment of the same gateway, and serves the callers that wait there. Its spares and tickets
+    /// are not reused, because the gateway may have attached again after losing its network.
+    pub(super) fn take_over(&self, replaced: &Self) {
+        let Some(replaced) = replaced.pool.lock().take() else { return };
+        if let Some(pool) = self.pool.lock().as_mut() {
+            pool.waiting.extend(replaced.waiting);
+            pool.replenish(self.node);
+        }
+    }
+
     /// Replaces closed spare connections, and the oldest spare if it has expired. Returns `false` if the attachment has
     /// ended.
     pub(super) fn maintain_pool(&self, needs_spares: bool) -> bool {
@@ -261,6 +271,21 @@ mod tests {
             assert!(timeout(Duration::from_millis(waited_ms), attached.0.take_connection(None)).await.is_err());
             assert_eq!(attached.tickets().len(), ordered, "after {waited_ms} ms");
         }
+    }
+
+    #[tokio::test]
+    async fn waiting_caller_is_served_by_the_attachment_that_replaces_its_own() {
+        let old = Attached::new().await;
+        let mut new = Attached::new().await;
+        let mut caller = std::pin::pin!(old.0.take_connection(None));
+        assert!(futures_util::FutureExt::now_or_never(&mut caller).is_none());
+
+        new.0.take_over(&old.0);
+        let tickets = new.tickets();
+        assert_eq!(tickets.len(), SPARE_CONNECTIONS + 1);
+        let _far = new.dial_back(&tickets[0]).await.expect("valid");
+        caller.await.expect("a connection");
+        assert!(!old.0.maintain_pool(true), "it has ended");
     }
 
     #[tokio::test]

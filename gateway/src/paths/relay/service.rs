@@ -71,7 +71,7 @@ impl relay_server::Relay for RelayService {
         let expelled = self.relay.0.removal_tokens.lock().entry(node).or_default().clone();
         let attachment = Arc::new(RelayAttachment::new(node, caller.cluster().clone(), expelled, orders.clone()));
         self.relay.0.attachments.send_modify(|all| {
-            all.insert(node, attachment.clone()).inspect(|replaced| replaced.close());
+            all.insert(node, attachment.clone()).inspect(|replaced| attachment.take_over(replaced));
         });
         tracing::info!(gateway = caller.name(), "a gateway has attached itself to this one");
         tokio::spawn(self.relay.clone().serve_attachment(
