@@ -28,6 +28,8 @@ nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "2
     target/release/isthmus demo --check
     .ci/macos
     .ci/losses
+    cargo test --workspace --test e2e -- --ignored quiet_day::rotations
+    just quiet-day "$(date +%s)"
     DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build debug
     tests/machines/occupied podman
 
@@ -70,6 +72,10 @@ sim-brownout SCENARIO SEED:
 # All scenarios, with many seeds
 sim-brownout-nightly SEEDS="20":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::brownout -- --ignored --nocapture
+
+# Routine work under calls that must neither fail nor move, for about so many minutes (root; tests/README.md)
+quiet-day SEED="0" MINUTES="20":
+    QUIET_SEED={{SEED}} QUIET_MINUTES={{MINUTES}} cargo test --workspace --test e2e -- --ignored --nocapture --exact quiet_day::routine_work_fails_and_moves_no_call
 
 # The messages of 1,000 idle gateways
 sim-fleet:

@@ -39,7 +39,10 @@ pub(crate) struct Cluster {
     pub(crate) name: &'static str,
     /// Its gateway's process while it runs.
     pub(crate) gateway: Option<Process>,
+    /// The program that its processes run in place of the one under test, such as an earlier release.
+    pub(crate) other_binary: Option<String>,
     block: Block,
+    gateway_host: u8,
     vips: Loopback,
     netns: Option<String>,
     /// The variables that its processes get, as `NAME=VALUE`.
@@ -70,19 +73,29 @@ impl Block {
 impl Cluster {
     /// A cluster that does not run yet. `extra` goes into its gateway's configuration.
     pub(crate) fn new(name: &'static str, extra: &str) -> Self {
-        Self::with_block(name, Block::Loopback(Loopback::block()), extra)
+        Self::with_block(name, Block::Loopback(Loopback::block()), GATEWAY_HOST, extra)
     }
 
     /// A cluster at a site of `wan`.
     pub(crate) fn at_site(name: &'static str, wan: &RoutedWan, site: u8, extra: &str) -> Self {
         let local_admin = format!("listen: {{admin: \"127.0.0.1:{}\"}}\n{extra}", port::ADMIN);
-        Self::with_block(name, Block::Site(wan.network(site)), &local_admin).within(wan.namespace(site))
+        Self::with_block(name, Block::Site(wan.network(site)), GATEWAY_HOST, &local_admin).within(wan.namespace(site))
     }
 
-    fn with_block(name: &'static str, block: Block, extra: &str) -> Self {
+    fn with_block(name: &'static str, block: Block, gateway_host: u8, extra: &str) -> Self {
         let vips = Loopback::block();
         let directory = tempfile::tempdir().expect("a directory");
-        let cluster = Self { name, gateway: None, block, vips, netns: None, environment: Vec::new(), directory };
+        let cluster = Self {
+            name,
+            gateway: None,
+            other_binary: None,
+            block,
+            gateway_host,
+            vips,
+            netns: None,
+            environment: Vec::new(),
+            directory,
+        };
         fs::create_dir(cluster.path("manifests")).expect("a directory");
         fs::write(cluster.path("gateway.yaml"), cluster.config(DOMAIN, name, extra)).expect("written");
         cluster
@@ -90,10 +103,20 @@ impl Cluster {
 
     /// A further gateway of `first`'s cluster, on addresses of its own, which is given the same manifests.
     pub(crate) fn replica(first: &Self, gateway: &str) -> Self {
-        let replica = Self::new(first.name, &format!("gateway: {gateway}"));
-        fs::remove_dir(replica.path("manifests")).expect("empty");
-        std::os::unix::fs::symlink(first.path("manifests"), replica.path("manifests")).expect("linked");
-        replica
+        Self::new(first.name, &format!("gateway: {gateway}")).with_manifests_of(first)
+    }
+
+    /// The second gateway of `first`'s cluster, at the same site of `wan`.
+    pub(crate) fn replica_at_site(first: &Self, wan: &RoutedWan, site: u8, extra: &str) -> Self {
+        let config = format!("gateway: gw-2\nlisten: {{admin: \"127.0.0.2:{}\"}}\n{extra}", port::ADMIN);
+        let replica = Self::with_block(first.name, Block::Site(wan.network(site)), GATEWAY_HOST + 1, &config);
+        replica.within(wan.namespace(site)).with_manifests_of(first)
+    }
+
+    fn with_manifests_of(self, first: &Self) -> Self {
+        fs::remove_dir(self.path("manifests")).expect("empty");
+        std::os::unix::fs::symlink(first.path("manifests"), self.path("manifests")).expect("linked");
+        self
     }
 
     /// Runs all of the cluster's processes in that network namespace.
@@ -110,7 +133,7 @@ impl Cluster {
         format!(
             "federation: {federation}\ncluster: {name}\nlocality: {name}-1/a\ndata_dir: data\nmanifests: manifests\n\
              address: {}\nvip_range: {}\n{raft}{extra}\n",
-            self.block.ip(GATEWAY_HOST),
+            self.block.ip(self.gateway_host),
             self.vips.cidr(),
         )
     }
@@ -127,7 +150,7 @@ impl Cluster {
 
     /// One of the gateway's ports.
     pub(crate) fn at(&self, port: u16) -> SocketAddr {
-        (self.block.ip(GATEWAY_HOST), port).into()
+        (self.block.ip(self.gateway_host), port).into()
     }
 
     /// An address for a workload.
@@ -161,8 +184,9 @@ impl Cluster {
         let within = self.netns.iter().flat_map(|netns| ["ip", "netns", "exec", netns]);
         let script = ["-c", "ulimit -S -n 1024 && exec \"$@\"", "sh"];
         let environment = ["env"].into_iter().chain(self.environment.iter().map(String::as_str));
+        let program = self.other_binary.as_deref().unwrap_or(binary());
         let spawn = Spawn::new(name, Path::new("/bin/sh"))
-            .args(script.into_iter().chain(within).chain(environment).chain(starter.iter().copied()).chain([binary()]));
+            .args(script.into_iter().chain(within).chain(environment).chain(starter.iter().copied()).chain([program]));
         spawn.args(args).start(self.directory()).expect("the binary runs")
     }
 

@@ -25,6 +25,7 @@ mod outages;
 mod outbound;
 mod platforms;
 mod pods;
+mod quiet_day;
 mod quotas;
 mod restricted;
 mod steering;

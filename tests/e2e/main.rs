@@ -39,6 +39,7 @@ mod partition;
 mod paths;
 mod pod;
 mod policies;
+mod quiet_day;
 mod recovery;
 mod redirect;
 mod registry;

@@ -253,7 +253,7 @@ pub(crate) async fn sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr, ext
 }
 
 /// Writes a sidecar's configuration: `some` plus the common settings.
-fn configure(cluster: &Cluster, workload: &str, ip: Ipv4Addr, some: &str) {
+pub(crate) fn configure(cluster: &Cluster, workload: &str, ip: Ipv4Addr, some: &str) {
     let config = format!("workload_address: {ip}\nmetrics: \"{ip}:{SIDECAR_STATUS}\"\n{some}");
     fs::write(cluster.path(&format!("{workload}.sidecar.yaml")), config).expect("written");
 }
@@ -262,7 +262,7 @@ fn spawn_sidecar(cluster: &Cluster, workload: &str) -> Process {
     cluster.spawn(&format!("{workload}.sidecar"), ["proxy", "--config", &format!("{workload}.sidecar.yaml")])
 }
 
-async fn start_sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr) -> Process {
+pub(crate) async fn start_sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr) -> Process {
     let process = spawn_sidecar(cluster, workload);
     if !cluster.is_apart() {
         let what = format!("the sidecar of {workload} in {} to be ready", cluster.name);

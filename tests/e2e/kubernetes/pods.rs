@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{Clusters, Kubernetes, Scope};
 
 /// Where pods have a sidecar, and where not.
-const NAMESPACES: [&str; 2] = ["pods", "outside"];
+pub(super) const NAMESPACES: [&str; 2] = ["pods", "outside"];
 /// The CPU request of an application, and of its sidecar: together that of a gateway. A busy node shares its time by
 /// requests, and a pod with much less than its neighbours misses its probes.
 const CPU: &str = "50m";
@@ -96,14 +96,14 @@ impl Clusters {
 }
 
 impl Kubernetes {
-    async fn roll_out(&self, deployment: &str) {
+    pub(super) async fn roll_out(&self, deployment: &str) {
         let status = ["-n", "pods", "rollout", "status", &format!("deployment/{deployment}"), "--timeout=5m"];
         self.kubectl(status, "").await;
     }
 }
 
 /// A pod in us-west whose container only waits.
-fn client(namespace: &str) -> Value {
+pub(super) fn client(namespace: &str) -> Value {
     let container = json!({ "name": "client", "image": "python:3-slim", "command": ["sleep", "infinity"] });
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "client", "namespace": namespace },
@@ -120,7 +120,7 @@ fn service(name: &str) -> Value {
     })
 }
 
-fn export(name: &str) -> Value {
+pub(super) fn export(name: &str) -> Value {
     json!({ "apiVersion": "multicluster.x-k8s.io/v1alpha1", "kind": "ServiceExport", "metadata": { "name": name, "namespace": "pods" } })
 }
 

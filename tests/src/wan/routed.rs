@@ -7,6 +7,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
 use super::Line;
 use crate::harness::Netns;
@@ -49,7 +50,7 @@ impl RoutedWan {
         Ok(Self { router, sites })
     }
 
-    /// A site's namespace.
+    /// The name of a site's namespace.
     ///
     /// # Panics
     /// When there is no such site: a mistake in the test.
@@ -58,7 +59,12 @@ impl RoutedWan {
         self.site(site).name()
     }
 
-    pub(super) fn site(&self, site: u8) -> &Netns {
+    /// A site's namespace.
+    ///
+    /// # Panics
+    /// When there is no such site: a mistake in the test.
+    #[must_use]
+    pub fn site(&self, site: u8) -> &Netns {
         &self.sites[usize::from(site)].0
     }
 
@@ -101,6 +107,21 @@ impl RoutedWan {
     pub fn part(&self, one: &[u8], other: &[u8]) {
         self.drop_packets(one, other);
         self.drop_packets(other, one);
+    }
+
+    /// Drops every packet between a site and the others for `length`, and blocks meanwhile. Returns an upper bound of
+    /// the real length, which a busy machine extends.
+    pub fn interrupt(&self, site: u8, length: Duration) -> Duration {
+        let rules = ["-i", "-o"].map(|direction| format!("FORWARD {direction} {} -j DROP", interface(site)));
+        let began = Instant::now();
+        for rule in &rules {
+            self.firewall(&format!("-I {rule}"));
+        }
+        std::thread::sleep(length.saturating_sub(began.elapsed()));
+        for rule in &rules {
+            self.firewall(&format!("-D {rule}"));
+        }
+        began.elapsed()
     }
 
     /// Puts a site behind NAT: its connections come from the router's address, and other sites cannot connect to it.
