@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// The consecutive unanswered probes after which an endpoint has failed. A full accept queue answers nothing for a
 /// second or two, while the application still serves its open connections.
 const SILENT_MAX: u32 = 4;
-/// How long a starting gateway waits for its first round of probes, so that it does not report a dead instance as ready.
+/// How long a starting gateway waits for its first round of probes, so that it does not report a dead instance as
+/// ready.
 const FIRST_ROUND_WITHIN: Duration = Duration::from_secs(1);
 /// The most concurrent probes.
 const AT_ONCE: usize = 64;

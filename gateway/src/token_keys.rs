@@ -42,7 +42,8 @@ const ANSWER_LEN_MAX: usize = 256 * 1024;
 /// The limit on the URLs that a cluster fetches keys from.
 const ISSUERS: SharedLimit = SharedLimit { limit: 1_000, unit: "addresses of keys" };
 
-/// Starts fetching, and waits for the first keys. Returns the catalog with the keys in place of their URLs, and the keys.
+/// Starts fetching, and waits for the first keys. Returns the catalog with the keys in place of their URLs, and the
+/// keys.
 pub(crate) async fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     data_dir: &Path,
