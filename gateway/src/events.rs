@@ -9,18 +9,16 @@ mod federation;
 mod services;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use isthmus_api::{Event, EventKey, Severity};
-use isthmus_federation::member::data_dir::{DataDir, DataDirError};
 use tokio::sync::{Notify, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::live::{Journal, Observation};
+use crate::live::Observation;
 use crate::state::AdminState;
+use crate::state_file::StateFile;
 
 /// The journal's file in the data directory.
 const FILE: &str = "events.json";
@@ -42,10 +40,7 @@ type Observations = BTreeMap<EventKey, Observation>;
 
 /// Loads the journal, and returns the task that updates and saves it until `shutdown`.
 pub(crate) fn start_journal(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
-    match load(&state.config.data_dir) {
-        Ok(journal) => *state.live.journal() = journal,
-        Err(error) => tracing::warn!(%error, "cannot read the event journal; starting with an empty journal"),
-    }
+    *state.live.journal() = StateFile::new(&state.config.data_dir, FILE).load();
     async move {
         let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(QUEUED_EVENTS_MAX));
         let writing = async {
@@ -102,10 +97,8 @@ async fn save_on_change(state: &AdminState, unsaved: &Notify, shutdown: &Cancell
         };
         let is_last = shutdown.is_cancelled();
         if has_changed || !state.live.ongoing_events().is_empty() {
-            let (directory, journal) = (state.config.data_dir.clone(), state.live.journal().clone());
-            if let Ok(Err(error)) = spawn_blocking(move || save(&directory, &journal)).await {
-                tracing::warn!(%error, "cannot save the history of events");
-            }
+            let journal = state.live.journal().clone();
+            StateFile::new(&state.config.data_dir, FILE).save(journal).await;
         }
         if is_last {
             return;
@@ -121,12 +114,4 @@ fn log_event(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
         (Some(_), None) if *severity != Severity::Good => tracing::warn!(?kind, service, "{text}"),
         _ => tracing::info!(?kind, service, "{text}"),
     }
-}
-
-fn load(directory: &Path) -> Result<Journal, DataDirError> {
-    Ok(DataDir::open(directory)?.read_json(&directory.join(FILE))?.unwrap_or_default())
-}
-
-fn save(directory: &Path, journal: &Journal) -> Result<(), DataDirError> {
-    DataDir::open(directory)?.write_json(&directory.join(FILE), journal)
 }
