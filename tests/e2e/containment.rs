@@ -206,7 +206,8 @@ async fn calls(channel: Channel) -> [(&'static str, Code); 7] {
     ]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// One thread, so that no call is queued on a refused connection while another thread closes it.
+#[tokio::test]
 async fn a_stolen_cluster_key_impersonates_only_that_clusters_workloads() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let east_details = Workload::exported(&east, "details", 20).await;
