@@ -29,7 +29,7 @@ nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "2
     .ci/macos
     .ci/losses
     cargo test --workspace --test e2e -- --ignored quiet_day::rotations
-    just quiet-day "$(date +%s)"
+    .ci/quiet-day
     DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build debug
     tests/machines/occupied podman
 
