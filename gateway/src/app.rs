@@ -186,7 +186,6 @@ impl RunningGateway {
         let sources = SidecarSources::default();
         let knowledge = watch::Sender::new(Knowledge::Incomplete);
         let context = GatewayContext { config, view, plane, quotas, paths, sources, knowledge, tasks, shutdown };
-        context.spawn(context.quotas.clone().report_own_usage(context.plane.clone()));
         let bound = [east_west.local_addr(), control.local_addr()];
         let PathComponents { relay, dialed, outbound } =
             context.start_path_discovery((&member, &handle), &peers, connector, bound, pod.as_ref())?;
@@ -272,6 +271,7 @@ impl GatewayContext {
         replica: &LocalReplica,
         state: &AdminState,
     ) {
+        self.spawn(self.quotas.clone().report_own_usage(self.plane.clone()));
         let (view, quotas, live) = (self.view.clone(), self.quotas.clone(), state.live.clone());
         self.spawn(publish_demand(live.clone(), quotas.clone(), view.clone(), self.paths.clone()));
         let (identity, watchers) = (self.plane.identity().clone(), self.paths.watchers().clone());

@@ -305,14 +305,8 @@ impl Federation {
         let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
         let relay = Relay::new(false, fixed(Default::default()), fixed(Default::default()), plane.metrics());
         let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server: mpsc::channel(1).0, relay };
-        listener
-            .serve(
-                plane,
-                targets,
-                DialBackReceiver { connections: mpsc::channel(1).1, relay_stopped: fixed(()) },
-                shutdown,
-            )
-            .await;
+        let dialed = DialBackReceiver { connections: mpsc::channel(1).1, relay_stopped: fixed(()) };
+        listener.serve(plane, targets, dialed, shutdown).await;
     }
 
     /// Waits for a running gateway in the cluster of `host`, and returns its view. Different sidecars prefer different
