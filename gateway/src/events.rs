@@ -8,10 +8,13 @@ mod callers;
 mod federation;
 mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use isthmus_api::{Event, EventKey, Severity};
+use isthmus_model::health::Reach;
+use isthmus_model::name::ClusterName;
+use isthmus_model::view::View;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +31,9 @@ const STARTUP_GRACE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The maximum interval between checks. Polling is needed because sidecar reports do not change the view.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// How long a check waits when a cluster begins to count as down. TCP's backoff stretches a loss of under a second
+/// beyond the heartbeat timeout, but not by this much.
+const DOWN_CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
 /// The minimum interval between saves of the journal. A crash loses at most this much history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum interval between saves during an ongoing event. A crash shortens the event's recorded duration by at
@@ -71,7 +77,11 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
     let mut federation = federation::FederationEvents::default();
     loop {
         views.mark_unchanged();
-        let now = state.read(SystemTime::now().into());
+        let mut now = state.read(SystemTime::now().into());
+        if !down_clusters(&now.snapshot).is_subset(&down_clusters(&before.snapshot)) {
+            sleep(DOWN_CONFIRMATION_DELAY).await;
+            now = state.read(SystemTime::now().into());
+        }
         let mut changes = services.update(&before, &now);
         changes.extend(federation.changes_since(&before, &now));
         // Observations from the view override observations from callers, because they name a more precise cause.
@@ -85,6 +95,11 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
             return;
         }
     }
+}
+
+fn down_clusters(view: &View) -> BTreeSet<&ClusterName> {
+    let down = view.clusters.values().filter(|cluster| cluster.gateways.values().all(|one| one.reach == Reach::Down));
+    down.map(|cluster| &cluster.name).collect()
 }
 
 /// Saves the journal after each change. During an ongoing event, also saves it periodically and at shutdown.
