@@ -24,8 +24,6 @@ const FAULT_DETECTION_TIME: Duration = Duration::from_millis(1_100);
 const STANDBY_DELAY: Duration = Duration::from_secs(3);
 /// How long a path may go on failing after its fault, until a SYN is sent again and a session opens.
 const RECONNECT_TIME: Duration = Duration::from_millis(1_500);
-/// That time for `c1`, which may have a load balancer. A dial that has met only its silent gateway tries every 2 s.
-const BALANCED_RECONNECT_TIME: Duration = Duration::from_millis(2_500);
 /// The longest ejection that a fault of a run causes.
 const EJECTION_TIME_MAX: Duration = Duration::from_secs(20);
 
@@ -216,9 +214,8 @@ impl Ledger {
     fn is_needless_failover(&self, call: &Call, execution: &Execution) -> bool {
         const STEP: Duration = Duration::from_millis(100);
         let Some(active) = call.kind.active_site().filter(|active| *active != execution.host.0) else { return false };
-        let reconnect_time = if active == 1 { BALANCED_RECONNECT_TIME } else { RECONNECT_TIME };
         let are_down = |hosts: &[Host], at: Duration| {
-            let is_felt = |fault: &&Fault| (fault.during.start..fault.during.end + reconnect_time).contains(&at);
+            let is_felt = |fault: &&Fault| (fault.during.start..fault.during.end + RECONNECT_TIME).contains(&at);
             let mut there = hosts.iter().filter(|host| host.0 == active);
             there.all(|host| self.faults.iter().filter(is_felt).any(|fault| fault.host == *host))
         };
