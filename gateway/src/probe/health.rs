@@ -21,7 +21,7 @@ const STARTUP_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a catalog update waits for the results of its new checks. Without this wait, editing a check would close
 /// all connections.
 const NEW_CHECKS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same wait if all checks of a running service are new. Without their results, the cluster would report that the
+/// The timeout if all checks of a running service are new. Without their results, the cluster would report that the
 /// service has no healthy instance, which opens its standby.
 const REPLACED_CHECKS_TIMEOUT: Duration = CHECK_TIMEOUT.saturating_add(NEW_CHECKS_TIMEOUT);
 /// The pause before a starting gateway repeats a failed check.
