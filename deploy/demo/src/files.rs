@@ -143,7 +143,7 @@ mod tests {
         write(&layout).expect("written");
         for cluster in &layout.clusters {
             let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-            let source = ObjectSource::directory(cluster.manifests(), options).await.expect("readable");
+            let source = ObjectSource::directory(cluster.manifests(), options, None).await.expect("readable");
             let state = source.state().borrow().clone();
             assert!(state.problems.is_empty(), "{:?}", state.problems);
             assert_eq!(state.catalog.services.len(), cluster.workloads.len());

@@ -32,7 +32,7 @@
 //!
 //! Invalid input becomes a [`Problem`] with file, line and reason, and the object keeps its last valid state. An object
 //! is withdrawn only if it is cleanly absent: its file was deleted, or its document was removed from an otherwise
-//! readable file.
+//! readable file. `versions` carries that state over a restart.
 //!
 //! Deliberately unsupported: finding endpoints by selectors and pods (the author of the files also writes the
 //! EndpointSlices), FQDN endpoints, and ports that are not TCP.
@@ -51,6 +51,7 @@ mod saved;
 mod scan;
 mod shares;
 mod source;
+mod versions;
 mod walk;
 mod watch;
 

@@ -2,11 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use isthmus_model::catalog::LocalCatalog;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 
@@ -49,11 +52,8 @@ impl Saved {
         Self { file, written: None }
     }
 
-    /// Reads the saved catalog. `None` if there is no file, or if this version cannot read it.
     fn load(&self) -> Option<Arc<LocalCatalog>> {
-        let read = fs::read(&self.file).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
-        let failed = |error: &io::Error| tracing::debug!(%error, file = %self.file.display(), "no saved catalog");
-        let catalog: LocalCatalog = read.inspect_err(failed).ok()?;
+        let catalog: LocalCatalog = read_json(&self.file)?;
         // A file of version 0.4.0 does not contain its time.
         let modified = fs::metadata(&self.file).and_then(|file| file.modified()).unwrap_or(UNIX_EPOCH);
         Some(Arc::new(catalog.saved_copy(modified.into())))
@@ -64,18 +64,25 @@ impl Saved {
         if self.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, catalog)) {
             return;
         }
-        match write(&self.file, &catalog.saved_copy(SystemTime::now().into())) {
+        match write_json(&self.file, &catalog.saved_copy(SystemTime::now().into())) {
             Ok(()) => self.written = Some(catalog.clone()),
             Err(error) => tracing::warn!(%error, file = %self.file.display(), "cannot save the catalog"),
         }
     }
 }
 
-/// Writes atomically: a crash leaves either the old file or the new one.
-fn write(file: &Path, catalog: &LocalCatalog) -> io::Result<()> {
+/// Returns `None` if there is no file, or if this version cannot read it.
+pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Option<T> {
+    let read = fs::read(file).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
+    read.inspect_err(|error| tracing::debug!(%error, file = %file.display(), "starting without a saved file")).ok()
+}
+
+/// Writes atomically: a crash leaves either the old file or the new one. Only the owner may read it, because manifests
+/// can contain Secrets.
+pub(crate) fn write_json(file: &Path, content: &impl Serialize) -> io::Result<()> {
     let draft = file.with_extension("draft");
-    let mut written = File::create(&draft)?;
-    written.write_all(&serde_json::to_vec(catalog)?)?;
+    let mut written = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
+    written.write_all(&serde_json::to_vec(content)?)?;
     written.sync_all()?;
     fs::rename(draft, file)
 }

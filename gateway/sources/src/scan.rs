@@ -19,6 +19,7 @@ use crate::index::FileStability;
 use crate::manifests::Manifests;
 use crate::object::ReadOptions;
 use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems};
+use crate::versions::{FileVersion, FileVersions};
 use crate::walk::{self, ManifestFile, Stamp};
 use crate::watch::Watches;
 
@@ -42,6 +43,7 @@ pub(crate) struct Scanner {
     rules: ReadOptions,
     watches: Watches,
     known: BTreeMap<String, ScannedFile>,
+    versions: FileVersions,
     manifests: Manifests,
     /// The result of the last join, and whether the manifests have changed since.
     joined: (Arc<LocalCatalog>, Problems),
@@ -77,9 +79,10 @@ pub(crate) struct Scan {
 }
 
 impl Scanner {
-    pub(crate) fn new(root: PathBuf, rules: ReadOptions, watches: Watches) -> Self {
-        let (known, manifests) = (BTreeMap::new(), Manifests::new(rules.trusted.clone()));
-        Self { root, rules, watches, known, manifests, joined: Default::default(), stale: false, lost: false }
+    pub(crate) fn new(root: PathBuf, rules: ReadOptions, watches: Watches, versions: FileVersions) -> Self {
+        let known = BTreeMap::new();
+        let manifests = Manifests::new(rules.trusted.clone());
+        Self { root, rules, watches, known, versions, manifests, joined: Default::default(), stale: false, lost: false }
     }
 
     /// Whether changes are detected by inotify, without polling.
@@ -116,6 +119,7 @@ impl Scanner {
             return Err(io::Error::other("it was replaced while it was read"));
         }
         self.forget_deleted(&files);
+        self.versions.finish_scan();
         if self.stale {
             self.joined = self.manifests.build_catalog();
             self.stale = false;
@@ -183,15 +187,35 @@ impl Scanner {
         if known.stamp == Some(file.stamp) && !known.is_due(now) {
             return;
         }
-        let (stamp, reading) = match read_file(&file.path) {
-            Ok((stamp, bytes)) => (stamp, parse(&file.name, &bytes, &self.rules)),
-            Err(reason) => (Some(file.stamp), ParsedFile::unreadable(&file.name, &reason)),
+        let unsettled_since = known.unsettled_since.unwrap_or(now);
+
+        let (stamp, version) = match read_file(&file.path) {
+            Ok((stamp, bytes)) => (stamp, Ok(bytes)),
+            Err(reason) => (Some(file.stamp), Err(reason)),
         };
+        for earlier in self.versions.take_earlier(&file.name, &version) {
+            self.apply_version(&file.name, earlier, FileStability::Final);
+        }
         let patience = if settled { FileStability::Final } else { FileStability::Settling };
-        let deferred = self.manifests.update(&file.name, reading, patience);
-        known.stamp = stamp;
-        known.unsettled_since = deferred.then(|| known.unsettled_since.unwrap_or(now));
+        let deferred = self.apply_version(&file.name, version, patience);
+
+        let scanned = ScannedFile { stamp, unsettled_since: deferred.then_some(unsettled_since) };
+        self.known.insert(file.name.clone(), scanned);
         self.stale = true;
+    }
+
+    /// Returns whether part of the version was deferred.
+    fn apply_version(&mut self, name: &str, version: FileVersion, patience: FileStability) -> bool {
+        let reading = match &version {
+            Ok(bytes) => parse(name, bytes, &self.rules),
+            Err(reason) => ParsedFile::unreadable(name, reason),
+        };
+        let is_broken = reading.is_broken();
+        let deferred = self.manifests.update(name, reading, patience);
+        if !deferred {
+            self.versions.record(name, version, is_broken);
+        }
+        deferred
     }
 
     /// Resets files whose grace period has ended but which this scan could not reach. They are read once they are
@@ -210,6 +234,7 @@ impl Scanner {
         for name in &deleted {
             self.known.remove(name);
             self.manifests.remove(name);
+            self.versions.remove(name);
             self.stale = true;
         }
     }

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::object::ReadOptions;
 use crate::scan::Scanner;
 use crate::source::{ObjectSource, SourceError, SourceState};
+use crate::versions::FileVersions;
 
 /// The time for which events are batched before a scan. A file is rarely written in one step, and a catalog change has
 /// 100 ms in total to propagate everywhere.
@@ -32,25 +33,32 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ObjectSource {
     /// Reads a directory of manifests and watches it from then on. The first state is complete when this returns.
+    /// `versions_file` carries the last valid versions of invalid manifests over a restart.
     ///
     /// # Errors
     /// [`SourceError::Directory`] when the directory cannot be read. Problems with its contents are reported in the
     /// state.
-    pub async fn directory(directory: impl Into<PathBuf>, rules: ReadOptions) -> Result<Self, SourceError> {
+    pub async fn directory(
+        directory: impl Into<PathBuf>,
+        rules: ReadOptions,
+        versions_file: Option<PathBuf>,
+    ) -> Result<Self, SourceError> {
         let (events, happened) = watch::channel(());
         let watches = Watches::new(move || {
             events.send_replace(());
         });
-        Self::start_with(directory.into(), rules, watches, happened).await
+        let versions = versions_file.map(FileVersions::load).unwrap_or_default();
+        Self::start_with(directory.into(), rules, versions, watches, happened).await
     }
 
     async fn start_with(
         directory: PathBuf,
         rules: ReadOptions,
+        versions: FileVersions,
         watches: Watches,
         happened: watch::Receiver<()>,
     ) -> Result<Self, SourceError> {
-        let mut scanner = Scanner::new(directory.clone(), rules, watches);
+        let mut scanner = Scanner::new(directory.clone(), rules, watches, versions);
         let scanned = spawn_blocking(move || scanner.scan(true).map(|scan| (scanner, scan))).await;
         let (scanner, scan) = scanned
             .unwrap_or_else(|join| Err(io::Error::other(join)))

@@ -66,7 +66,7 @@ impl Live {
 
     async fn watch(directory: TempDir) -> Self {
         let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-        let source = ObjectSource::directory(directory.path(), options).await.expect("started");
+        let source = ObjectSource::directory(directory.path(), options, None).await.expect("started");
         let state = source.state();
         Self { directory, _source: source, state }
     }
@@ -251,7 +251,7 @@ async fn a_config_map_swap_is_followed() {
     version("..2026_1", SERVICE);
     symlink("..data/all.yaml", directory.path().join("all.yaml")).expect("linked");
     let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-    let source = ObjectSource::directory(directory.path(), options).await.expect("started");
+    let source = ObjectSource::directory(directory.path(), options, None).await.expect("started");
     let mut state = source.state();
     let current = state.borrow().clone();
     assert!(service(&current, "shop/reviews").is_some_and(|reviews| !reviews.exported));
@@ -337,7 +337,7 @@ async fn what_changes_nothing_is_not_published() {
 #[tokio::test]
 async fn a_missing_directory_is_an_error_at_the_start() {
     let directory = tempfile::tempdir().expect("created").path().join("missing");
-    let error = ObjectSource::directory(&directory, ReadOptions::default()).await.expect_err("it does not exist");
+    let error = ObjectSource::directory(&directory, ReadOptions::default(), None).await.expect_err("it does not exist");
     assert!(matches!(error, SourceError::Directory { .. }));
     assert!(error.to_string().contains("check that it exists"), "{error}");
 }

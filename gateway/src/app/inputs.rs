@@ -35,6 +35,8 @@ use crate::{plugins, probe, token_keys};
 
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";
+/// The file in the data directory with the last valid versions of invalid manifests.
+const MANIFESTS_FILE: &str = "last-valid-manifests";
 
 /// Binds the east-west port. The port stays closed if the gateway advertises no address, except in a pod, where the
 /// cluster's other gateways dial it.
@@ -133,7 +135,9 @@ pub(super) async fn watch_services(
 ) -> anyhow::Result<(ObjectSource, SharedWatch<LocalCatalog>, SharedWatch<LocalHealth>, Fetched)> {
     let options = ReadOptions { has_gateways: is_in_pod && config.ingress.is_none(), ..config.manifest_rules() };
     let source = match &config.source {
-        CatalogSource::Manifests(directory) => ObjectSource::directory(directory, options).await?,
+        CatalogSource::Manifests(directory) => {
+            ObjectSource::directory(directory, options, Some(config.data_dir.join(MANIFESTS_FILE))).await?
+        }
         CatalogSource::Api(ApiServer::Kubernetes) => {
             ObjectSource::kubernetes(options, config.data_dir.join(CATALOG_FILE)).await?
         }

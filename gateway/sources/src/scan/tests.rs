@@ -4,14 +4,34 @@ use super::*;
 
 struct Fixture {
     directory: tempfile::TempDir,
+    data: tempfile::TempDir,
     scanner: Scanner,
 }
 
 impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("created");
-        let scanner = Scanner::new(directory.path().to_owned(), ReadOptions::default(), Watches::unavailable());
-        Self { directory, scanner }
+        let data = tempfile::tempdir().expect("created");
+        let scanner = Self::scanner(directory.path(), data.path());
+        Self { directory, data, scanner }
+    }
+
+    fn scanner(directory: &Path, data: &Path) -> Scanner {
+        let versions = FileVersions::load(data.join("versions"));
+        Scanner::new(directory.to_owned(), ReadOptions::default(), Watches::unavailable(), versions)
+    }
+
+    fn restart(&mut self) -> (Vec<String>, Vec<String>) {
+        self.scanner = Self::scanner(self.directory.path(), self.data.path());
+        self.scan(true)
+    }
+
+    /// Writes one version of `a.yaml` after the other, and lets each settle.
+    fn edit(&mut self, versions: &[&str]) {
+        for text in versions {
+            self.write("a.yaml", text);
+            self.scan_settled();
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -157,4 +177,40 @@ fn a_file_that_is_out_of_reach_is_not_waited_for() {
     assert!(fixture.scanner.next_due().is_some(), "a is missing from it");
     fs::remove_dir_all(fixture.directory.path()).expect("removed");
     assert_eq!(fixture.scan_settled().0, ["default/a", "default/b"]);
+}
+
+const BROKEN: &str = "---\nkind: [\n";
+
+#[test]
+fn restart_keeps_the_last_valid_objects_of_an_invalid_file() {
+    let mut fixture = Fixture::new();
+    fixture.edit(&[&service("deleted"), &service("a"), &(service("b") + BROKEN), BROKEN]);
+    let running = fixture.scan_settled();
+    assert_eq!(running.0, ["default/a", "default/b"]);
+    assert_eq!(running.1.len(), 1);
+
+    assert_eq!(fixture.restart(), running);
+    assert_eq!(fixture.restart(), running, "the second restart");
+}
+
+#[test]
+fn restart_restores_nothing_for_a_file_that_was_changed_corrected_or_deleted() {
+    let meanwhile: [fn(&mut Fixture); 3] = [
+        |fixture| {
+            fixture.write("a.yaml", "kind: {\n");
+            assert_eq!(fixture.restart().0, [""; 0]);
+        },
+        |fixture| fixture.edit(&[&service("b")]),
+        |fixture| {
+            fs::remove_file(fixture.path("a.yaml")).expect("removed");
+            fixture.scan_settled();
+        },
+    ];
+    for change in meanwhile {
+        let mut fixture = Fixture::new();
+        fixture.edit(&[&service("a"), BROKEN]);
+        change(&mut fixture);
+        fixture.write("a.yaml", BROKEN);
+        assert_eq!(fixture.restart().0, [""; 0]);
+    }
 }

@@ -14,9 +14,15 @@ async fn without_inotify_the_directory_is_polled_and_the_reason_reported() {
     let directory = tempfile::tempdir().expect("created");
     let (_, happened) = watch::channel(());
     let path = directory.path().to_owned();
-    let source = ObjectSource::start_with(path, ReadOptions::default(), Watches::unavailable(), happened)
-        .await
-        .expect("started");
+    let source = ObjectSource::start_with(
+        path,
+        ReadOptions::default(),
+        FileVersions::default(),
+        Watches::unavailable(),
+        happened,
+    )
+    .await
+    .expect("started");
     let first = wait_for(&source, |_| true).await;
     assert!(first.problems[0].reason.contains("max_user_watches"), "{:?}", first.problems);
     let manifest = "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
@@ -27,7 +33,7 @@ async fn without_inotify_the_directory_is_polled_and_the_reason_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_watch_ends_with_the_source() {
     let directory = tempfile::tempdir().expect("created");
-    let source = ObjectSource::directory(directory.path(), ReadOptions::default()).await.expect("started");
+    let source = ObjectSource::directory(directory.path(), ReadOptions::default(), None).await.expect("started");
     let mut state = source.state();
     state.mark_unchanged();
     drop(source);
