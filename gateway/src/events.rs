@@ -130,3 +130,50 @@ fn log_event(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
         _ => tracing::info!(?kind, service, "{text}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use isthmus_api::EventKind;
+    use isthmus_model::health::{PeerHealth, PeerTable};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::state::fixture::World;
+
+    /// Returns whether the journal gets an outage when us-west counts as down for `length`.
+    async fn is_recorded(length: Duration) -> bool {
+        let mut state = World::sample().state;
+        let views = watch::Sender::new(state.snapshots.borrow().clone());
+        let peers = watch::Sender::new(state.peers.borrow().clone());
+        state.snapshots = views.subscribe();
+        state.peers = peers.subscribe();
+
+        let outage = async {
+            for (reach, length) in [(Reach::Up, 2 * STARTUP_GRACE), (Reach::Down, length), (Reach::Up, STARTUP_GRACE)] {
+                peers.send_replace(Arc::new(PeerTable::unit(2, PeerHealth { reach, ..PeerHealth::default() })));
+                views.send_modify(|view| {
+                    let west: ClusterName = "us-west".parse().expect("valid");
+                    let cluster = Arc::make_mut(view).clusters.get_mut(&west).expect("a member");
+                    Arc::make_mut(cluster).gateways.values_mut().for_each(|gateway| gateway.reach = reach);
+                });
+                sleep(length).await;
+            }
+        };
+        let is_recorded = Cell::new(false);
+        let report = |event: Event| is_recorded.set(is_recorded.get() || event.key.kind == EventKind::ClusterDown);
+        tokio::select! {
+            () = detect_events(&state, report) => {}
+            () = outage => {}
+        }
+        is_recorded.get()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_that_is_down_for_a_second_is_no_event() {
+        assert!(!is_recorded(Duration::from_secs(1)).await);
+        assert!(is_recorded(Duration::from_secs(3)).await);
+    }
+}

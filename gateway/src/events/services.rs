@@ -24,8 +24,8 @@ const LISTED_CLUSTERS_MAX: usize = 3;
 /// The grace period for a new export's instances to become ready, so that a first deployment is not reported as a
 /// failover.
 const NEW_EXPORT_GRACE: Duration = Duration::from_secs(120);
-/// How long to wait for the first capacity report of a new export.
-const CAPACITY_REPORT_GRACE: Duration = Duration::from_secs(3);
+/// The least grace period, within which the view has the new export.
+const NEW_EXPORT_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Tracks the services that have failed over or are unavailable.
 #[derive(Default)]
@@ -34,20 +34,43 @@ pub(super) struct ServiceEvents {
     /// The creation time of each export whose instances are still starting. The cluster is `None` if the whole service
     /// is new.
     starting: BTreeMap<(ServiceName, Option<ClusterName>), UnixMillis>,
+    /// The services with an export that its cluster's health report lacks. The report may come without changing the
+    /// view, so they are evaluated at each update.
+    unreported: BTreeSet<ServiceName>,
 }
 
 impl ServiceEvents {
     pub(super) fn from_snapshot(now: &GatewaySnapshot) -> Self {
         let mut services = Self::default();
-        now.snapshot.services.keys().for_each(|name| services.evaluate(now, name));
+        for name in now.snapshot.services.keys() {
+            services.evaluate(now, name);
+            services.resume_grace_periods(now, name);
+        }
         services
+    }
+
+    /// Continues the grace periods of the exports that were created shortly before this gateway started.
+    fn resume_grace_periods(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
+        let Some(exports) = now.registry.exports().get(name) else { return };
+        let first = exports.iter().map(|(_, export)| (None, export.since)).min();
+        let each = exports.iter().map(|(cluster, export)| (Some(cluster.clone()), export.since));
+        for (cluster, since) in each.chain(first) {
+            if since <= now.now && now.now.since(since) < NEW_EXPORT_GRACE {
+                self.starting.insert((name.clone(), cluster), since);
+            }
+        }
     }
 
     /// Re-evaluates the services that changed between the snapshots, and returns events for their changed exports.
     pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         // Do this before updating `states`: it needs the previous states, which were valid until now.
         self.expire_grace_periods(now.now);
-        before.snapshot.services.diff(&now.snapshot.services).for_each(|change| self.evaluate(now, key(change)));
+        let mut changed = std::mem::take(&mut self.unreported);
+        changed.extend(before.snapshot.services.diff(&now.snapshot.services).map(|change| key(change).clone()));
+        for name in &changed {
+            self.evaluate(now, name);
+        }
+
         let (were, are, mut changes) = (before.registry.exports(), now.registry.exports(), Observations::new());
         for name in were.changed_services(are) {
             let exporters = are.get(name).into_iter().flat_map(|offers| offers.iter()).map(|(cluster, _)| cluster);
@@ -71,13 +94,17 @@ impl ServiceEvents {
     fn expire_grace_periods(&mut self, now: UnixMillis) {
         self.starting.retain(|(name, cluster), at| {
             let mut keys = self.states.get(name).into_iter().flat_map(Observations::keys);
-            let is_unready = keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
-            now.since(*at) < if is_unready { NEW_EXPORT_GRACE } else { CAPACITY_REPORT_GRACE }
+            let is_unready =
+                self.unreported.contains(name) || keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
+            now.since(*at) < if is_unready { NEW_EXPORT_GRACE } else { NEW_EXPORT_GRACE_MIN }
         });
     }
 
     fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
         let service = now.snapshot.services.get(name).filter(|service| service.federated);
+        if service.is_some_and(|service| service.remotes.iter().any(|remote| is_unreported(now, name, remote))) {
+            self.unreported.insert(name.clone());
+        }
         match service.and_then(|service| observe_service(now, service)).filter(|states| !states.is_empty()) {
             Some(states) => self.states.insert(name.clone(), states),
             None => self.states.remove(name),
@@ -114,6 +141,15 @@ fn is_down(remote: &RemoteBackend) -> bool {
     remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down)
 }
 
+/// Whether the cluster's health reports lack a service that the registry lists. Reports and registry travel apart, so
+/// the export is just being created or withdrawn, and has not lost its instances.
+fn is_unreported(now: &GatewaySnapshot, name: &ServiceName, remote: &RemoteBackend) -> bool {
+    let mut reports = remote.cluster.gateways.keys().filter_map(|id| now.peers.get(id));
+    remote.capacity.total == 0
+        && !is_down(remote)
+        && !reports.any(|report| report.reach == Reach::Up && report.services.get(name) == Some(&remote.capacity))
+}
+
 /// Returns the local cluster's capacity. Each port is probed separately, so the port with the fewest healthy instances
 /// is used.
 fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCapacity<'a> {
@@ -136,9 +172,10 @@ fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCap
     }
 }
 
-/// Lists the other clusters' capacities, without those of clusters that are off and may be.
+/// Lists the other clusters' reported capacities, without those of clusters that are off and may be.
 fn remote_capacities<'a>(now: &GatewaySnapshot, service: &'a Service) -> impl Iterator<Item = ClusterCapacity<'a>> {
-    let all = service.remotes.iter().map(|one| ClusterCapacity {
+    let reported = service.remotes.iter().filter(|one| !is_unreported(now, &service.name, one));
+    let all = reported.map(|one| ClusterCapacity {
         cluster: &one.cluster.name,
         capacity: one.capacity,
         port: None,
@@ -302,7 +339,9 @@ pub(super) fn join_truncated(mut all: impl Iterator<Item = impl ToString>, betwe
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::view::Steering;
+    use isthmus_model::health::{PeerHealth, PeerTable};
+    use isthmus_model::value::map::OrdMap;
+    use isthmus_model::view::{Steering, View};
 
     use super::*;
     use crate::state::fixture::World;
@@ -392,5 +431,39 @@ mod tests {
                 "one of the two instances in us-east is not ready"
             );
         }
+    }
+
+    #[test]
+    fn restart_does_not_end_the_grace_period_of_a_new_export() {
+        let world = World::sample();
+        let created = UnixMillis::from(std::time::SystemTime::now());
+        for (age, count) in [(Duration::ZERO, 0), (NEW_EXPORT_GRACE, 1)] {
+            let services = ServiceEvents::from_snapshot(&world.state.read(created.saturating_add(age)));
+            assert_eq!(services.current_observations().count(), count, "after {age:?}");
+        }
+    }
+
+    #[test]
+    fn export_that_the_health_report_lacks_is_no_outage_but_one_without_instances_is() {
+        let world = World::sample();
+        let mut view = View::clone(&world.state.snapshots.borrow());
+        let mut service = Service::clone(view.service("shop", "reviews").expect("known"));
+        let name = service.name.clone();
+        service.exported_here = false;
+        service.remotes[0].capacity = Capacity::default();
+        view.services.insert(name.clone(), Arc::new(service));
+        let with_report = |services| {
+            let mut now = world.state.read(UnixMillis(0));
+            now.snapshot = Arc::new(view.clone());
+            now.peers = Arc::new(PeerTable::unit(2, PeerHealth { services, ..now.peers[&2].clone() }));
+            now
+        };
+
+        let unreported = with_report(OrdMap::new());
+        let mut services = ServiceEvents::from_snapshot(&unreported);
+        assert_eq!(services.current_observations().count(), 0);
+
+        services.update(&unreported, &with_report(OrdMap::unit(name, Capacity::default())));
+        assert_eq!(services.current_observations().count(), 1);
     }
 }
