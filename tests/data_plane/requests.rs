@@ -220,6 +220,7 @@ async fn a_server_with_the_wrong_identity_gets_no_request() {
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
     let response = get(east.address, "/").await;
     assert_eq!(status(&response), "503", "{response}");
+    assert!(response.contains("/sa/impostor, which may not serve the service"), "{response}");
     assert_eq!(east.plane.metrics().tunnels.get(), 0);
 }
 

@@ -69,7 +69,7 @@ pub enum DialError {
     /// TCP failed.
     #[error("cannot connect to {0}: {1}")]
     Connect(SocketAddr, Arc<io::Error>),
-    /// TLS failed: a certificate is untrusted, missing or of the wrong identity, or the peer does not speak HTTP/2.
+    /// TLS failed: a certificate is untrusted or missing, or the peer does not speak HTTP/2.
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
     /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next
@@ -85,8 +85,8 @@ pub enum DialError {
     #[error("an instance behind {0} does not answer the handshake")]
     InstanceTimedOut(SocketAddr),
     /// The peer's identity is not authorized to serve the service.
-    #[error("the identity of the peer at {0} is not authorized to serve the service")]
-    Identity(SocketAddr),
+    #[error("the peer at {0} is {1}, which may not serve the service; check the service account of its instances")]
+    Identity(SocketAddr, Arc<SpiffeId>),
     /// The pool is full of busy sessions.
     #[error("the session pool is full: {DESTINATIONS_MAX} destinations have sessions in use")]
     PoolFull,
@@ -96,6 +96,14 @@ pub enum DialError {
 }
 
 impl DialError {
+    fn of_handshake(address: SocketAddr, error: io::Error) -> Self {
+        match VerifyError::find_in(&error) {
+            Some(VerifyError::Unexpected(id)) => Self::Identity(address, Arc::new(id.clone())),
+            _ if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => Self::Closed(address),
+            _ => Self::Tls(address, Arc::new(error)),
+        }
+    }
+
     /// Whether the peer did not answer in time.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
@@ -107,7 +115,7 @@ impl DialError {
             Self::Connect(..) => FailureReason::Connect,
             Self::Tls(..) | Self::Closed(_) => FailureReason::Tls,
             Self::TimedOut(..) | Self::InstanceTimedOut(_) => FailureReason::Timeout,
-            Self::Identity(_) => FailureReason::Identity,
+            Self::Identity(..) => FailureReason::Identity,
             Self::PoolFull | Self::Abandoned => FailureReason::Total,
         }
     }
@@ -187,8 +195,7 @@ impl Dial {
         mut on_doubt: impl FnMut(Option<PeerStall>),
     ) -> Result<DialedSession, DialError> {
         let mut opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
-        if let Err(DialError::Tls(_, error)) = &opened
-            && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
+        if let Err(DialError::Identity(_, stranger)) = &opened
             && self.is_introduced(stranger, view.clone()).await
         {
             opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
@@ -334,10 +341,7 @@ impl Dial {
         };
         let ((mut tls, round_trip), used) = opened.map_err(|error| match error {
             DialFailure::Connect(error) => DialError::Connect(address, Arc::new(error)),
-            DialFailure::Handshake(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
-                DialError::Closed(address)
-            }
-            DialFailure::Handshake(error) => DialError::Tls(address, Arc::new(error)),
+            DialFailure::Handshake(error) => DialError::of_handshake(address, error),
             DialFailure::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
                 DialError::InstanceTimedOut(address)
             }
@@ -348,8 +352,10 @@ impl Dial {
         }
         self.progress.get().copied().into_iter().for_each(|took| self.path.record_connect(took));
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
-        let peer = peer.filter(|peer| may_answer(&self.destination, &self.site, peer.id()));
-        let peer = peer.ok_or(DialError::Identity(address))?;
+        let peer = peer.ok_or_else(|| DialError::of_handshake(address, io::Error::other("the peer is not trusted")))?;
+        if !may_answer(&self.destination, &self.site, peer.id()) {
+            return Err(DialError::Identity(address, Arc::new(peer.id().clone())));
+        }
         let flow = matches!(self.destination, Upstream::Remote { .. }).then(|| {
             tls.get_mut().0.get_mut().tune_for_wan();
             Arc::new(SessionFlow::reporting_to(self.last_long_stream.clone()))

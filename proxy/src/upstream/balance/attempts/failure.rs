@@ -82,7 +82,7 @@ impl From<DialError> for AttemptFailure {
     fn from(error: DialError) -> Self {
         let (delivery, ending, cause) = match error {
             DialError::PoolFull | DialError::Abandoned => return Self::no_capacity(error),
-            DialError::Tls(..) | DialError::Identity(_) => {
+            DialError::Tls(..) | DialError::Identity(..) => {
                 (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Identity)
             }
             DialError::Closed(_) => (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Connection),
