@@ -29,7 +29,8 @@ fn expect(kind: Kind, at_standby: Option<&[Range<f64>; 2]>, fault: impl AsyncFn(
             (fault_at, std::mem::take(&mut world.ledger().calls))
         });
 
-        let executions = calls.iter().flat_map(|call| &call.executions).filter(|one| one.host != MACHINES[3]);
+        let executions =
+            calls.iter().flat_map(|call| &call.executions).filter(|one| Some(one.host.0) != kind.active_site());
         let times: Vec<f64> = executions.map(|one| one.at.saturating_sub(fault_at).as_secs_f64()).collect();
         let seen = times.first().zip(times.last());
         let is_in_time = match at_standby {
@@ -55,6 +56,10 @@ async fn cut_link(world: &World, gateway: Host, millis: u64) {
 
 async fn restart(world: &Arc<World>, program: Program, millis: u64) {
     let host = if program == Program::Gateway { GATEWAYS[3] } else { MACHINES[3] };
+    restart_at(world, program, host, millis).await;
+}
+
+async fn restart_at(world: &Arc<World>, program: Program, host: Host, millis: u64) {
     let pid = world.running().pids[&(program, host)];
     world.network.kill(pid);
     sleep(Duration::from_millis(millis)).await;
@@ -78,6 +83,14 @@ fn calls_wait_for_a_short_restart() {
     for program in [Program::Gateway, Program::Application] {
         expect(Kind::OrderOverTcp, None, async |world| restart(world, program, 1_500).await);
     }
+}
+
+#[test]
+fn gateway_that_restarts_beside_a_silent_one_keeps_the_calls() {
+    expect(Kind::Stock, None, async |world| {
+        let restart = restart_at(world, Program::Gateway, GATEWAYS[2], 1_700);
+        tokio::join!(cut_link(world, GATEWAYS[1], 6_000), restart);
+    });
 }
 
 #[test]

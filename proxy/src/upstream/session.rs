@@ -235,6 +235,15 @@ impl SessionPool {
         }
     }
 
+    /// Starts a second dial to `callee` if one is running.
+    pub(crate) fn redial(&self, callee: SessionTarget<'_>) {
+        let mut slots = self.0.slots.lock();
+        if slots.get_mut(&callee.slot_key()).is_some_and(|slot| slot.dials.len() == 1) {
+            // The slot exists, so the pool cannot be full.
+            let _ = self.start_dial(callee, &mut slots);
+        }
+    }
+
     /// Reserves a stream on a session for one client's connection only. The session ends when `private` is dropped.
     ///
     /// # Errors

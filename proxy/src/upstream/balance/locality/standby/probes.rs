@@ -24,6 +24,9 @@ const UNREACHABLE_ROUND: Duration = Duration::from_secs(1);
 const FIRST_ROUND_WIDTHS: [usize; 2] = [2, 8];
 /// The most paths in a round: the sidecars that a data plane uses in a cluster, through two gateways.
 const ROUND_WIDTH_MAX: usize = 32;
+/// How long before the stated delay ends the probes dial a load balancer again. The sockets of the first dial may all
+/// wait for a silent gateway, while another gateway has come back.
+const REDIAL_LEAD: Duration = Duration::from_millis(1_500);
 /// The round trip between a relay and the cluster behind it, until a session has measured it: that of a satellite link.
 const RELAYED_ROUND_TRIP_ASSUMED: Duration = Duration::from_millis(700);
 
@@ -47,7 +50,20 @@ impl OutageProbes {
         // The answer to another call ends most suspicions sooner.
         sleep(SUSPECTED_ROUND).await;
         let mut widths = FIRST_ROUND_WIDTHS.into_iter();
-        while self.run_round(widths.next().unwrap_or(ROUND_WIDTH_MAX)).await.is_some() {}
+        let mut redial_at = Some(self.since + standby_delay(&self.service, Duration::ZERO).saturating_sub(REDIAL_LEAD));
+        while self.run_round(widths.next().unwrap_or(ROUND_WIDTH_MAX)).await.is_some() {
+            if redial_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.redial_load_balancers();
+            }
+        }
+    }
+
+    fn redial_load_balancers(&self) {
+        let paths = paths_to_instances(&self.service, self.gate.port, self.cluster.as_ref());
+        for destination in paths.iter().filter(|path| path.is_behind_load_balancer()).take(ROUND_WIDTH_MAX) {
+            let key = &destination.key(self.gate.port);
+            self.sessions.redial(SessionTarget { destination, key, service: &self.service.name, site: &self.site });
+        }
     }
 
     /// Returns `None` when the outage is over.
