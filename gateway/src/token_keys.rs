@@ -33,8 +33,11 @@ use crate::state_file::StateFile;
 
 /// How often keys are fetched, as in Istio. Issuers publish a new key at least this long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
-/// How long a starting gateway waits for keys that it has not saved. It serves nothing meanwhile.
-const FIRST_KEYS_WITHIN: Duration = Duration::from_secs(3);
+/// How long a gateway waits for keys at its first start. It serves nothing meanwhile.
+const FIRST_START_KEYS_WITHIN: Duration = Duration::from_secs(3);
+/// How long later starts wait for keys that were not saved. Their issuer probably never answers, and a long wait would
+/// open the standbys of all services.
+const RESTART_KEYS_WITHIN: Duration = Duration::from_millis(300);
 /// The file in the data directory with the last keys.
 const FILE: &str = "token-keys.json";
 /// The largest response, in bytes. The key sets of large providers have 10 KiB.
@@ -54,13 +57,16 @@ pub(crate) async fn resolved(
 ) -> (watch::Receiver<Arc<LocalCatalog>>, TokenKeys) {
     let keys = TokenKeys::default();
     let file = StateFile::new(data_dir, FILE);
-    keys.adopt_newer(file.load());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(keys.save_changes(file)));
+    let saved: Option<_> = file.load();
+    let is_first_start = saved.is_none();
+    keys.adopt_newer(saved.unwrap_or_default());
 
     let issuers = FetchCache::new(Some(FETCH_EVERY));
     let mut fetcher = JwksFetcher { catalog, issuers, keys: keys.clone(), outside: Outside::new(servers), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
-    let _ = timeout(FIRST_KEYS_WITHIN, fetcher.fetch_missing(&first)).await;
+    let wait = if is_first_start { FIRST_START_KEYS_WITHIN } else { RESTART_KEYS_WITHIN };
+    let _ = timeout(wait, fetcher.fetch_missing(&first)).await;
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(keys.save_changes(file)));
 
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(fetcher.follow(publish)));

@@ -57,9 +57,10 @@ impl TokenKeys {
         self.0.subscribe()
     }
 
-    /// Returns the task that saves each change after this call.
+    /// Returns the task that saves the present keys, and then each change.
     pub(super) fn save_changes(&self, file: StateFile) -> impl Future<Output = ()> + use<> {
         let mut changes = self.subscribe();
+        changes.mark_changed();
         async move {
             while changes.changed().await.is_ok() {
                 let all = changes.borrow_and_update().clone();

@@ -49,10 +49,7 @@ async fn keys_are_fetched_directly_or_by_discovery_and_other_content_is_refused(
     assert!(matches!(keys_at(&format!("{address}/keys"), &stranger).await, Err(FetchError::Io(_))));
 }
 
-#[tokio::test]
-async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
-    let (answers, watched) = watch::channel(BTreeMap::from([("/keys", ("200 OK", key_set("a")))]));
-    let (address, tls) = provider(watched).await;
+fn catalog_with_issuer(address: &str) -> (NamespacedName, LocalCatalog) {
     let rule = JwtRule {
         issuer: "idp".to_owned(),
         audiences: Vec::new(),
@@ -65,6 +62,36 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "a".to_owned() };
     let policy = RequestAuthentication { selects: vec![Selector::All], rules: Arc::from([rule]) };
     let catalog = LocalCatalog { authentications: OrdMap::unit(name.clone(), policy), ..LocalCatalog::default() };
+    (name, catalog)
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_issuer_delays_only_the_first_start() {
+    let issuer = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
+    let (_, catalog) = catalog_with_issuer(&format!("http://{}", issuer.local_addr().expect("bound")));
+    let source = watch::Sender::new(Arc::new(catalog));
+    let directory = tempfile::tempdir().expect("a directory");
+    let data_dir = directory.path().join("data");
+
+    for expected in [FIRST_START_KEYS_WITHIN, RESTART_KEYS_WITHIN] {
+        let servers = FetchAllowlist { allow_loopback: true, ..FetchAllowlist::default() };
+        let shutdown = CancellationToken::new();
+        let began = tokio::time::Instant::now();
+        resolved(source.subscribe(), &data_dir, servers, FetchProblems::default(), &TaskTracker::new(), &shutdown)
+            .await;
+        assert_eq!(began.elapsed(), expected);
+
+        // The paused clock stands still until the file is written.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        shutdown.cancel();
+    }
+}
+
+#[tokio::test]
+async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
+    let (answers, watched) = watch::channel(BTreeMap::from([("/keys", ("200 OK", key_set("a")))]));
+    let (address, tls) = provider(watched).await;
+    let (name, catalog) = catalog_with_issuer(&address);
     let (source, catalog) = watch::channel(Arc::new(catalog));
     let outside = on_loopback(tls);
     let (issuers, problems) = (FetchCache::new(Some(FETCH_EVERY)), FetchProblems::default());
