@@ -91,8 +91,10 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
         news.into_iter().for_each(&report);
         before = now;
         sleep(CHECK_INTERVAL_MIN).await;
-        if let Ok(Err(_)) = timeout(CHECK_INTERVAL_MAX, views.changed()).await {
-            return;
+        tokio::select! {
+            changed = views.changed() => if changed.is_err() { return },
+            () = state.live.standby_called.notified() => {}
+            () = sleep(CHECK_INTERVAL_MAX) => {}
         }
     }
 }

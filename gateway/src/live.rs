@@ -33,7 +33,7 @@ pub(crate) use journal::{Journal, Observation};
 pub use orders::{LOG_LASTS_MAX, ObserveOrders, OrderError, Ordered};
 use parking_lot::{Mutex, MutexGuard};
 use standby_calls::StandbyCalls;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The report interval of data planes while no client queries the traffic.
@@ -53,6 +53,8 @@ pub struct Live {
     history: Arc<Mutex<TrafficHistory>>,
     recent_destinations: Arc<Mutex<RecentDestinations>>,
     standby_calls: Arc<Mutex<StandbyCalls>>,
+    /// Wakes the journal, so that the event has the time of the first call.
+    pub(crate) standby_called: Arc<Notify>,
     began: Instant,
     /// The time of the last query.
     last_query_at: watch::Sender<Option<Instant>>,
@@ -68,6 +70,7 @@ impl Default for Live {
             history: Arc::default(),
             recent_destinations: Arc::default(),
             standby_calls: Arc::default(),
+            standby_called: Arc::default(),
             began: Instant::now(),
             last_query_at: watch::Sender::default(),
             journal: Arc::default(),
@@ -129,6 +132,7 @@ impl Live {
             self.recent_destinations.lock().insert((notice.service.clone(), notice.skipped.clone()));
             if notice.failover.is_some() && service.steering.is_some() {
                 self.standby_calls.lock().record(notice);
+                self.standby_called.notify_one();
             }
         }
     }

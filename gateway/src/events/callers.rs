@@ -32,6 +32,13 @@ pub(super) struct CallerEvents {
 
 impl CallerEvents {
     pub(super) fn current_observations(&mut self, state: &AdminState, now: &GatewaySnapshot) -> Observations {
+        let own = &now.config.cluster;
+        let mut states = self.scan_reports(state, now);
+        states.extend(state.live.standby_calls().iter().filter_map(|notice| standby_failover(notice, own)));
+        states
+    }
+
+    fn scan_reports(&mut self, state: &AdminState, now: &GatewaySnapshot) -> Observations {
         if let Some((_, states)) = self.last_scan.as_ref().filter(|(at, _)| at.elapsed() < SCAN_INTERVAL) {
             return states.clone();
         }
@@ -61,7 +68,6 @@ impl CallerEvents {
                 )]);
             }
         }
-        states.extend(state.live.standby_calls().iter().filter_map(|notice| standby_failover(notice, own)));
         self.last_scan.insert((Instant::now(), states)).1.clone()
     }
 }
