@@ -44,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
-use crate::catch_up::Knowledge;
+use crate::catch_up::{CatchUp, Knowledge};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, EastWestTargets};
 use crate::kube::{self, InPod, LeaderInputs};
@@ -113,7 +113,7 @@ async fn serve_membership(
         gateway.context.plane.announce_shutdown();
         tokio::time::sleep_until(leave_at).await;
     } else {
-        wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.state.peers).await;
+        wait_for_successor(&gateway.catch_up, &gateway.context.paths).await;
     }
     gateway.outbound.withdraw_address().await;
     shutdown.cancel();
@@ -126,6 +126,7 @@ struct RunningGateway {
     replica: LocalReplica,
     context: GatewayContext,
     state: AdminState,
+    catch_up: CatchUp,
     outbound: Outbound,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
@@ -219,7 +220,8 @@ impl RunningGateway {
         own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
         context.serve_gateways(east_west, (relay, dialed), &replica, &state);
         context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
-        context.start_catch_up(member.node, &handle, &source, &state).wait_for_first_answers().await;
+        let catch_up = context.start_catch_up(member.node, &handle, &source, &state);
+        catch_up.wait_for_first_answers().await;
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
@@ -227,7 +229,7 @@ impl RunningGateway {
         context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
         context.serve_operators(admin, state.clone(), metrics).await?;
         context.announce();
-        Ok(Self { replica, context, state, outbound, leaving, source })
+        Ok(Self { replica, context, state, catch_up, outbound, leaving, source })
     }
 
     /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.

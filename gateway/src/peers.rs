@@ -31,7 +31,7 @@ pub(crate) use protocols::adopt_voters_reports;
 pub(crate) use report::HealthReporter;
 pub(crate) use serve::HealthService;
 pub(crate) use sibling::{SiblingService, copy_catalog, copy_token_keys};
-pub use successor::wait_for_successor;
+pub(crate) use successor::wait_for_successor;
 pub(crate) use table::{PeerWatcher, notify_when_leader_is_down};
 pub use traffic::{OtherGateways, PeerResponses, TrafficService};
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::link::QUIET_HEARTBEAT;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::registry::node::NodeId;
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 use super::attach::HEARTBEAT_INTERVAL;
 use super::task::BackgroundTask;
 use super::{Attacher, PathTable};
+use crate::state_file::StateFile;
 
 /// How long a peer must be unable to dial this gateway before it attaches to relays. Peers need this long to find a
 /// gateway that has just started, or to detect a dead gateway.
@@ -18,9 +20,13 @@ const ATTACH_DELAY: Duration = Duration::from_secs(2);
 /// How long this gateway stays attached once all peers can dial it again, so that a flapping path does not make the
 /// attachments flap.
 const DETACH_DELAY: Duration = Duration::from_secs(30);
+/// The file in the data directory that says whether this gateway needed relays. If so, it attaches at once after a
+/// restart, because [`ATTACH_DELAY`] would use up most of the time after which its standbys open.
+const FILE: &str = "needs-relays.json";
 
 pub(super) struct Attachments {
     attacher: Attacher,
+    file: StateFile,
     /// The task for each relay, with the reason of its last failure.
     tasks: BTreeMap<NodeId, (PeerAddress, BackgroundTask<Option<String>>)>,
     /// Whether some peer cannot dial this gateway, and when that last changed.
@@ -29,8 +35,10 @@ pub(super) struct Attachments {
 }
 
 impl Attachments {
-    pub(super) fn new(attacher: Attacher) -> Self {
-        Self { attacher, tasks: BTreeMap::new(), undialable: (false, Instant::now()), needs_relays: false }
+    pub(super) fn new(attacher: Attacher, data: &DataDir) -> Self {
+        let file = StateFile::new(data.path(), FILE);
+        let needs_relays = file.load();
+        Self { attacher, file, tasks: BTreeMap::new(), undialable: (false, Instant::now()), needs_relays }
     }
 
     pub(super) fn attacher(&self) -> &Attacher {
@@ -52,8 +60,12 @@ impl Attachments {
         if self.undialable.0 != is_undialable {
             self.undialable = (is_undialable, Instant::now());
         }
-        if has_no_address || self.undialable.1.elapsed() >= if is_undialable { ATTACH_DELAY } else { DETACH_DELAY } {
-            self.needs_relays = has_no_address || is_undialable;
+        let needs_relays = has_no_address || is_undialable;
+        let delay = if is_undialable { ATTACH_DELAY } else { DETACH_DELAY };
+        if needs_relays != self.needs_relays && (has_no_address || self.undialable.1.elapsed() >= delay) {
+            self.needs_relays = needs_relays;
+            let file = self.file.clone();
+            tokio::spawn(async move { file.save(needs_relays).await });
         }
     }
 

@@ -95,13 +95,14 @@ impl PathFinder {
         let (cluster, wake_finder) = (inputs.cluster.clone(), state.0.wake_finder.clone());
         let resolver = GatewayResolver::new(connector.allows_loopback, wake_finder.clone());
         let prober = Prober { cluster, dialer: inputs.dialer.clone(), connector, resolver, wake_finder };
+        let attachments = Attachments::new(attacher, &inputs.data);
         let (one_way_clusters, members, last_registry, peers, watched, streams) = Default::default();
         Self {
             inputs,
             settings,
             relay,
             prober,
-            attachments: Attachments::new(attacher),
+            attachments,
             one_way_clusters,
             state,
             started_at: Instant::now(),

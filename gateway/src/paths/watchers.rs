@@ -42,6 +42,10 @@ impl Watchers {
         self.0.send_if_modified(|all| all.get(name).map(|terms| terms.send_replace(request)).is_some())
     }
 
+    pub(crate) fn terms_of(&self, name: &WatcherName) -> Option<WatchTerms> {
+        self.0.borrow().get(name).map(requested_terms)
+    }
+
     /// Whether any other gateway uses this gateway as its first hub.
     pub(crate) fn is_rendezvous(&self) -> bool {
         self.0.borrow().values().any(|terms| requested_terms(terms).is_first_hub)
