@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::workload::Mesh;
+use crate::workload::{Mesh, Offer};
 
 /// The clusters, by the number of their site. The first three have two gateways, and callers.
 pub(super) const CLUSTERS: [&str; SITES as usize] = ["standby", "active", "shop", "witness", "new-1", "new-2"];
@@ -100,9 +100,10 @@ pub(super) enum Chore {
         service: &'static str,
         startup: Duration,
     },
+    /// Restarts both gateways, the second as soon as the first is ready.
     Restart {
         site: u8,
-        gateway: usize,
+        first: usize,
     },
     /// Restarts the site's first gateway with the program under test.
     Upgrade {
@@ -112,9 +113,10 @@ pub(super) enum Chore {
     Join {
         site: u8,
     },
-    /// Creates, changes and deletes a service that nobody calls, with its export and a policy.
+    /// Creates, changes and deletes a service that nobody calls, and a policy.
     Edit {
         site: u8,
+        offer: Offer,
     },
     /// Drops all packets between the site and the others.
     Loss {
@@ -142,9 +144,12 @@ pub(super) fn draw(layout: &Layout, length: Duration) -> Vec<Round> {
     }
     rounds.insert(rng.gen_range(0..=rounds.len()), vec![(Duration::ZERO, Chore::Idle { length: idle })]);
 
-    // Upgrades come first, and overlap only with edits: an earlier release need not withstand the other chores.
+    // Upgrades come first, and overlap only with edits of private services. Version 0.4.0 does not withstand the other
+    // chores: it records even the withdrawal of an export as an outage.
     if layout.earlier_binary.is_some() {
-        let chores = CALLING_SITES.into_iter().flat_map(|site| [Chore::Upgrade { site }, Chore::Edit { site }]);
+        let chores = CALLING_SITES
+            .into_iter()
+            .flat_map(|site| [Chore::Upgrade { site }, Chore::Edit { site, offer: Offer::Private }]);
         rounds.insert(0, chores.map(|chore| schedule(chore, rng)).collect());
     }
     rounds
@@ -153,8 +158,8 @@ pub(super) fn draw(layout: &Layout, length: Duration) -> Vec<Round> {
 fn draw_round(rng: &mut StdRng) -> Round {
     let mut chores = vec![Chore::Rotate];
     for site in CALLING_SITES {
-        chores.push(Chore::Restart { site, gateway: rng.gen_range(0..2) });
-        chores.push(Chore::Edit { site });
+        chores.push(Chore::Restart { site, first: rng.gen_range(0..2) });
+        chores.push(Chore::Edit { site, offer: Offer::Exported });
         chores.push(Chore::Loss { site, length: Duration::from_millis(rng.gen_range(100..900)) });
     }
     for site in SERVING_SITES {

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::alerts::Alerts;
+use super::application::Application;
 use super::callers::{Caller, Proxy, USERS};
 use super::deployment::{ADDRESSES, Deployment, Surroundings};
 use super::journal::{Journal, failover_events, unix_millis};
@@ -25,8 +26,9 @@ use super::site::{GATEWAY_CONFIG, Site, create_token};
 use crate::federation::{Cluster, port};
 use crate::workload::{Mesh, OUTBOUND, Offer, SIDECAR_STATUS, manifests};
 
-/// The host numbers of a site's calling sidecar, and of its first instance.
+/// The host numbers of a site's calling sidecar, of the instance that nobody calls, and of the first other instance.
 const CLIENT_HOST: u8 = 30;
+const OTHER_HOST: u8 = 31;
 const FIRST_INSTANCE_HOST: u8 = 40;
 /// The link of an active site that is far away.
 const FAR: Conditions = Conditions::millis(80);
@@ -140,7 +142,10 @@ impl World {
                 sleep(STEP_PAUSE).await;
                 deployment.shrink(SCALE_BY).await;
             }
-            Chore::Restart { site, gateway } => self.site(site).restart(gateway).await,
+            Chore::Restart { site, first } => {
+                self.site(site).restart(first).await;
+                self.site(site).restart(1 - first).await;
+            }
             Chore::Upgrade { site } => self.site(site).restart(0).await,
             Chore::Rotate => {
                 let _root = surroundings.root.write().await;
@@ -151,7 +156,7 @@ impl World {
                 let joined = join(&surroundings.wan, site, &self.site(STANDBY).gateway(), None).await;
                 self.others.lock().await.push(joined);
             }
-            Chore::Edit { site } => edit_other_objects(self.site(site)).await,
+            Chore::Edit { site, offer } => edit_other_objects(self.site(site), offer, surroundings).await,
             Chore::Loss { site, length } => {
                 let _turn = self.losing.lock().await;
                 let lasted = surroundings.wan.interrupt(site, length);
@@ -255,14 +260,23 @@ async fn start_callers(
     callers
 }
 
-async fn edit_other_objects(site: &Site) {
+async fn edit_other_objects(site: &Site, offer: Offer, Surroundings { wan, journal, .. }: &Surroundings) {
+    let ip = site.gateway().host(OTHER_HOST);
+    let application =
+        Application { cluster: site.name(), service: "other", is_standby: false, journal: journal.clone() };
+    let _instance = application.start(wan.site(site.number), ip);
+
     // A name of its own, because the withdrawal of a shared service is not an edit of another object.
-    let service = manifests(&format!("other-{}", site.name()), &[], Mesh::None, Offer::Exported);
-    for objects in [service.clone(), format!("{}---{OTHER_POLICY}", service.replace("name: tcp", "name: tcp-2"))] {
+    let name = format!("other-{}", site.name());
+    let empty = manifests(&name, &[], Mesh::None, offer);
+    let deployed = manifests(&name, &[ip], Mesh::None, offer);
+    let changed = format!("{}---{OTHER_POLICY}", deployed.replace("name: tcp", "name: tcp-2"));
+    for objects in [empty, deployed, changed] {
         site.gateway().write("other.yaml", &objects);
         sleep(STEP_PAUSE).await;
     }
     site.gateway().remove("other.yaml");
+    sleep(STEP_PAUSE).await;
 }
 
 /// Checks that the site's sidecar and gateways agree on each user's instance, whatever they have been through.
