@@ -77,5 +77,5 @@ fn routine_work_fails_and_moves_no_call() {
 #[ignore = "needs root, ip, iptables, prometheus, a minute: `just nightly` runs it"]
 fn rotations_with_the_active_site_behind_nat_fail_and_move_no_call() {
     let layout = Layout { is_active_behind_nat: true, is_shop_behind_nat: true, ..Layout::new(0, None) };
-    run(&layout, &vec![vec![(Duration::from_secs(3), Chore::Rotate)]; 6]);
+    run(&layout, &vec![vec![(Duration::from_secs(3), Chore::Rotate)]; plan::ROTATIONS_MAX]);
 }

@@ -11,15 +11,17 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 use isthmus_api::ca as api;
+use isthmus_api::time::moment;
 use isthmus_federation::ProposeError;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::ISSUED_MAX;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::trust::{Root, RotationPhase};
 pub(super) use routes::{changes, reads};
 
 use super::failure::AdminError;
-use crate::state::AdminState;
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// Starts a rotation to the root `next`, unless a rotation is in progress.
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, AdminError> {
@@ -27,6 +29,7 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
     if let Some(root) = under_way(&reading.registry) {
         return already_started(root, next.as_ref());
     }
+    check_certificate_limit(&reading)?;
     let root = next_root::build_root(&reading, &state.opening_key, next.clone())?;
     let key = root.key;
     match state.proposals.propose(Command::StartRotation { root }).await {
@@ -42,6 +45,21 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Refuses a rotation that could not end, because a gateway may get no further certificate. Only this cluster's
+/// gateways count, so that a member which is about to be fenced cannot prevent it.
+fn check_certificate_limit(reading: &GatewaySnapshot) -> Result<(), AdminError> {
+    let own = reading.registry.members().map(|(_, node)| node).filter(|node| node.cluster == reading.config.cluster);
+    let full = own.filter(|node| node.issued.len() >= ISSUED_MAX);
+    let first_expiries = full.filter_map(|node| node.issued.iter().map(|issued| issued.certificates.not_after).min());
+    let Some(free_at) = first_expiries.max().filter(|at| *at > reading.now) else { return Ok(()) };
+    let message = format!(
+        "a gateway of this cluster has the limit of {ISSUED_MAX} unexpired certificates, and a rotation needs another: \
+         rotate after {}",
+        moment(free_at)
+    );
+    Err(AdminError::new(StatusCode::CONFLICT, message))
 }
 
 /// Returns the new root of the rotation in progress.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
+use rand::seq::{SliceRandom, index};
 use rand::{Rng, SeedableRng};
 
 use crate::workload::{Mesh, Offer};
@@ -29,6 +29,8 @@ const ROUND_LENGTH: Duration = Duration::from_secs(60);
 const IDLE_MIN: Duration = Duration::from_secs(90);
 /// The day's length is divided by this for its idle time.
 const IDLE_DIVISOR: u32 = 3;
+/// The most rotations of a day. Each takes one of the eight certificates that a gateway can have.
+pub(super) const ROTATIONS_MAX: usize = 6;
 
 /// How a service's calls are routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +140,9 @@ pub(super) fn draw(layout: &Layout, length: Duration) -> Vec<Round> {
     let idle = (length / IDLE_DIVISOR).max(IDLE_MIN);
     let count = (length.saturating_sub(idle).as_secs() / ROUND_LENGTH.as_secs()).max(1);
     let mut rounds: Vec<Round> = (0..count).map(|_| draw_round(rng)).collect();
+    for round in index::sample(rng, rounds.len(), ROTATIONS_MAX.min(rounds.len())) {
+        rounds[round].push(schedule(Chore::Rotate, rng));
+    }
     for site in WITNESS + 1..SITES {
         let join = schedule(Chore::Join { site }, rng);
         rounds.choose_mut(rng).expect("a round").push(join);
@@ -156,7 +161,7 @@ pub(super) fn draw(layout: &Layout, length: Duration) -> Vec<Round> {
 }
 
 fn draw_round(rng: &mut StdRng) -> Round {
-    let mut chores = vec![Chore::Rotate];
+    let mut chores = Vec::new();
     for site in CALLING_SITES {
         chores.push(Chore::Restart { site, first: rng.gen_range(0..2) });
         chores.push(Chore::Edit { site, offer: Offer::Exported });

@@ -202,3 +202,19 @@ async fn open_tokens_of_the_old_root_are_counted() {
     advance_rotation(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
     assert_eq!(world.ca().outdated_tokens, 1);
 }
+
+#[tokio::test]
+async fn rotation_is_refused_only_if_an_own_gateway_has_the_limit_of_certificates() {
+    for (cluster, node, count, is_refused) in
+        [("us-east", 1, ISSUED_MAX - 1, false), ("us-east", 1, ISSUED_MAX, true), ("us-west", 2, ISSUED_MAX, false)]
+    {
+        let world = World::sample();
+        for key in (10..).take(count - 1) {
+            world.apply_from(cluster, Command::RequestCertificates { node, requests: fixture::requests(key) });
+            world.apply_from("us-east", fixture::issue(node, key, fixture::ROOT));
+        }
+        let started = start(&world.state, None).await;
+        assert_eq!(started.is_err_and(|error| error.message.contains("rotate after")), is_refused, "{cluster} {count}");
+        assert_eq!(world.ca().rotation.is_none(), is_refused);
+    }
+}
