@@ -8,6 +8,8 @@ use std::time::Duration;
 use isthmus_identity::{FormerIdentity, TlsPeer, Verified};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
@@ -29,13 +31,17 @@ pub struct RpcCaller {
 /// How long the connection of a peer that ends its own membership stays open, so that it gets the response. It can make
 /// no further call meanwhile.
 const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
+/// The idle time after which a sidecar or a joining gateway is pinged, and the time that it has to answer.
+pub(super) const CLIENT_PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tracks whether a connection's peer has made an authorized call, is leaving, or has disconnected. Clones share it.
+/// Tracks whether a connection's peer has made an authorized call, is leaving, is silent, or has disconnected.
+/// Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct CallerState {
     given: CancellationToken,
     leaves: Arc<AtomicBool>,
     has_closed: Arc<AtomicBool>,
+    heard_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl CallerState {
@@ -58,6 +64,18 @@ impl CallerState {
     #[must_use]
     pub fn has_closed(&self) -> bool {
         self.has_closed.load(Ordering::Relaxed)
+    }
+
+    /// Records that the peer has sent something, or has closed its connection.
+    pub fn record_heard(&self) {
+        *self.heard_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether a sidecar's connection has been silent for longer than its pings allow. An orderly end cannot be told by
+    /// the end of file, because HTTP/2 stops reading at the peer's GOAWAY.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.heard_at.lock().is_some_and(|at| at.elapsed() >= CLIENT_PING_INTERVAL)
     }
 
     /// Gives a departing peer, which has just lost its trust, time to receive the response.
@@ -133,15 +151,11 @@ pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
     request.extensions().get::<RpcCaller>().and_then(|caller| caller.former.clone())
 }
 
-/// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that counts as
-/// closed, because the end of such a connection is always noticed.
+/// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that is never
+/// silent, because the end of such a connection is always noticed.
 #[must_use]
 pub fn caller_state<T>(request: &Request<T>) -> CallerState {
-    request.extensions().get::<RpcCaller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
-        let proof = CallerState::default();
-        proof.note_close();
-        proof
-    })
+    request.extensions().get::<RpcCaller>().map(|caller| caller.proof.clone()).unwrap_or_default()
 }
 
 /// The source address of a request.

@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
-use super::caller::{CallerState, RpcCaller};
+use super::caller::{CLIENT_PING_INTERVAL, CallerState, RpcCaller};
 
 /// Connections queued for the server. It takes them at once, so the queue is usually empty.
 const ACCEPT_QUEUE_MAX: usize = 64;
@@ -70,7 +70,7 @@ impl RpcLimits {
     /// Returns the settings for clients without a certificate, which may make at most `calls` concurrent calls.
     #[must_use]
     pub const fn for_unauthenticated(calls: u32) -> Self {
-        Self { calls, window: None, ping_after: Duration::from_secs(5), ping_timeout: Duration::from_secs(5) }
+        Self { calls, window: None, ping_after: CLIENT_PING_INTERVAL, ping_timeout: CLIENT_PING_INTERVAL }
     }
 }
 
@@ -176,6 +176,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for PeerStream<S> {
         let read = Pin::new(&mut self.tls).poll_read(context, buffer);
         if matches!(&read, Poll::Ready(Err(_))) || (read.is_ready() && buffer.filled().len() == filled) {
             self.caller.proof.note_close();
+        }
+        if read.is_ready() {
+            self.caller.proof.record_heard();
         }
         read
     }

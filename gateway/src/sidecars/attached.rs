@@ -44,9 +44,8 @@ struct SidecarTable {
     by_number: BTreeMap<u64, SidecarEntry>,
     /// The number of entries in `by_number` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
-    /// Sidecars whose stream has ended, with the start of their silence. One that then closes its connection has shut
-    /// down; the others have stopped answering.
-    ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, CallerState)>,
+    /// Sidecars whose stream has ended because they stopped answering, with the start of their silence.
+    lost: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant)>,
 }
 
 impl SidecarTable {
@@ -57,24 +56,24 @@ impl SidecarTable {
             return None;
         }
         *of_workload += 1;
-        self.ended.remove(&(sidecar.identity.clone(), sidecar.address));
+        self.lost.remove(&(sidecar.identity.clone(), sidecar.address));
         self.next += 1;
         self.by_number.insert(self.next, sidecar);
         Some(self.next)
     }
 
-    /// Removes the sidecars that closed their connection, or were lost more than [`LOST_FOR`] ago.
-    fn forget_left(&mut self) {
-        self.ended.retain(|_, (_, since, proof)| !proof.has_closed() && since.elapsed() < LOST_FOR);
+    /// Removes the sidecars that were lost more than [`LOST_FOR`] ago.
+    fn forget_long_lost(&mut self) {
+        self.lost.retain(|_, (_, since)| since.elapsed() < LOST_FOR);
     }
 
     fn remove(&mut self, number: u64, proof: &CallerState) {
         let Some(sidecar) = self.by_number.remove(&number) else { return };
-        self.forget_left();
-        if self.ended.len() < LOST_MAX {
+        self.forget_long_lost();
+        if proof.is_silent() && self.lost.len() < LOST_MAX {
             let since = sidecar.heard.unwrap_or_else(Instant::now);
-            let known = (sidecar.describe(), since, proof.clone());
-            self.ended.insert((sidecar.identity.clone(), sidecar.address), known);
+            let known = (sidecar.describe(), since);
+            self.lost.insert((sidecar.identity.clone(), sidecar.address), known);
         }
         let identity = sidecar.identity;
         if let Some(of_workload) = self.by_identity.get_mut(&identity) {
@@ -212,8 +211,8 @@ impl SidecarTracker {
     #[must_use]
     pub fn list(&self) -> Vec<AttachedSidecar> {
         let mut table = self.table.lock();
-        table.forget_left();
-        let lost = table.ended.values().map(|(sidecar, since, _)| {
+        table.forget_long_lost();
+        let lost = table.lost.values().map(|(sidecar, since)| {
             let silent_for = Some(since.elapsed());
             AttachedSidecar { silent_for, ..sidecar.clone() }
         });
@@ -328,7 +327,7 @@ impl SidecarTracker {
 /// An attached sidecar's registration, which is removed on drop.
 pub(crate) struct Registration {
     number: u64,
-    /// Shows whether the sidecar has closed its connection.
+    /// Shows whether the sidecar still answers.
     proof: CallerState,
     detach: CancellationToken,
     issuer: watch::Receiver<Option<Digest>>,

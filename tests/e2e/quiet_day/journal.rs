@@ -54,11 +54,14 @@ pub(crate) fn unix_millis() -> UnixMillis {
     SystemTime::now().into()
 }
 
-/// Describes the failovers and outages in the output of `isthmus event list` that had not ended at `since`.
+/// Describes the failovers, outages and silent sidecars in `isthmus event list` that had not ended at `since`.
 pub(crate) fn failover_events(listed: Value, since: UnixMillis) -> Vec<String> {
     let Events { mut events } = serde_json::from_value(listed).expect("events");
     events.retain(|event| {
-        matches!(event.key.kind, EventKind::Failover | EventKind::Unavailable | EventKind::ClusterDown)
+        matches!(
+            event.key.kind,
+            EventKind::Failover | EventKind::Unavailable | EventKind::ClusterDown | EventKind::SidecarSilent
+        )
     });
     events.retain(|event| event.ended_at.is_none_or(|ended_at| ended_at >= since));
     let described = events.into_iter().map(|event| match event.key.service {

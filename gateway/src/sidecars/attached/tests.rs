@@ -5,9 +5,9 @@ fn identity() -> SpiffeId {
 }
 
 fn attach(attached: &SidecarTracker) -> Registration {
-    attached
-        .register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), CallerState::default())
-        .expect("registered")
+    let connection = CallerState::default();
+    connection.record_heard();
+    attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), connection).expect("registered")
 }
 
 #[test]
@@ -105,4 +105,11 @@ async fn noncompliant_sidecar_is_detached_only_after_its_grace_period() {
     attached.detach_lacking(&Requirement::Trust(vec![2]), patience);
     let detached = [&slow, &fine, &late].map(|registration| registration.detach_token().is_cancelled());
     assert_eq!(detached, [true, false, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sidecar_that_leaves_without_an_end_of_file_is_not_lost() {
+    let attached = SidecarTracker::default();
+    drop(attach(&attached));
+    assert_eq!(attached.list(), []);
 }
