@@ -220,8 +220,7 @@ impl RunningGateway {
         own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
         context.serve_gateways(east_west, (relay, dialed), &replica, &state);
         context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
-        let catch_up = context.start_catch_up(member.node, &handle, &source, &state);
-        catch_up.wait_for_first_answers().await;
+        let catch_up = context.catch_up(member.node, &handle, &source, &state).await;
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;

@@ -52,8 +52,9 @@ pub(super) fn start_peer_tasks(
 }
 
 impl GatewayContext {
-    /// Starts the tasks that copy missing state from siblings, and that track this gateway's knowledge.
-    pub(super) fn start_catch_up(
+    /// Starts the tasks that copy missing state from siblings, and that track this gateway's knowledge. Waits for the
+    /// first answers.
+    pub(super) async fn catch_up(
         &self,
         own: NodeId,
         replica: &Handle,
@@ -72,6 +73,7 @@ impl GatewayContext {
         }
         self.spawn(copy_token_keys(catch_up.clone(), state.fetched.token_keys.clone()));
         self.spawn(catch_up.clone().publish(self.knowledge.clone()));
+        catch_up.wait_for_first_answers().await;
         catch_up
     }
 }
