@@ -187,7 +187,8 @@ async fn the_last_jwt_keys_outlive_their_issuer_and_the_gateway() {
 
     // A new gateway gets them from its sibling. The new policy shows that the sidecar has this gateway's view.
     let sibling = shop.east.add_gateway("gw-2").await;
-    wait_until("the copy", async || sibling.path("data/token-keys.json").exists()).await;
+    let saved_keys = || std::fs::read_to_string(sibling.path("data/token-keys.json")).unwrap_or_default();
+    wait_until("the copy", async || saved_keys().contains("/keys")).await;
     let deny =
         |path: &str| policy("shop/b", &format!("action: DENY, rules: [{{to: [{{operation: {{paths: [{path}]}}}}]}}]"));
     for (path, is_moved) in [("/restarted", false), ("/moved", true)] {
