@@ -71,11 +71,11 @@ impl CallerState {
         *self.heard_at.lock() = Some(Instant::now());
     }
 
-    /// Whether a sidecar's connection has been silent for longer than its pings allow. An orderly end cannot be told by
-    /// the end of file, because HTTP/2 stops reading at the peer's GOAWAY.
+    /// Returns the start of a silence that is longer than a sidecar's pings allow. An orderly end cannot be told by the
+    /// end of file, because HTTP/2 stops reading at the peer's GOAWAY.
     #[must_use]
-    pub fn is_silent(&self) -> bool {
-        self.heard_at.lock().is_some_and(|at| at.elapsed() >= CLIENT_PING_INTERVAL)
+    pub fn silent_since(&self) -> Option<Instant> {
+        self.heard_at.lock().filter(|at| at.elapsed() >= CLIENT_PING_INTERVAL)
     }
 
     /// Gives a departing peer, which has just lost its trust, time to receive the response.

@@ -45,7 +45,7 @@ struct SidecarTable {
     /// The number of entries in `by_number` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
     /// Sidecars whose stream has ended because they stopped answering, with the start of their silence.
-    lost: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant)>,
+    lost: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, CallerState)>,
 }
 
 impl SidecarTable {
@@ -62,17 +62,16 @@ impl SidecarTable {
         Some(self.next)
     }
 
-    /// Removes the sidecars that were lost more than [`LOST_FOR`] ago.
-    fn forget_long_lost(&mut self) {
-        self.lost.retain(|_, (_, since)| since.elapsed() < LOST_FOR);
+    /// Removes the sidecars that have answered after all, or were lost more than [`LOST_FOR`] ago.
+    fn prune_lost(&mut self) {
+        self.lost.retain(|_, (_, since, proof)| proof.silent_since() == Some(*since) && since.elapsed() < LOST_FOR);
     }
 
     fn remove(&mut self, number: u64, proof: &CallerState) {
         let Some(sidecar) = self.by_number.remove(&number) else { return };
-        self.forget_long_lost();
-        if proof.is_silent() && self.lost.len() < LOST_MAX {
-            let since = sidecar.heard.unwrap_or_else(Instant::now);
-            let known = (sidecar.describe(), since);
+        self.prune_lost();
+        if let Some(since) = proof.silent_since().filter(|_| self.lost.len() < LOST_MAX) {
+            let known = (sidecar.describe(), since, proof.clone());
             self.lost.insert((sidecar.identity.clone(), sidecar.address), known);
         }
         let identity = sidecar.identity;
@@ -211,8 +210,8 @@ impl SidecarTracker {
     #[must_use]
     pub fn list(&self) -> Vec<AttachedSidecar> {
         let mut table = self.table.lock();
-        table.forget_long_lost();
-        let lost = table.lost.values().map(|(sidecar, since)| {
+        table.prune_lost();
+        let lost = table.lost.values().map(|(sidecar, since, _)| {
             let silent_for = Some(since.elapsed());
             AttachedSidecar { silent_for, ..sidecar.clone() }
         });

@@ -112,4 +112,13 @@ async fn sidecar_that_leaves_without_an_end_of_file_is_not_lost() {
     let attached = SidecarTracker::default();
     drop(attach(&attached));
     assert_eq!(attached.list(), []);
+
+    // A busy gateway ends the stream before it has sent an overdue ping.
+    let registration = attach(&attached);
+    let connection = registration.proof.clone();
+    tokio::time::advance(SILENCE_MAX).await;
+    drop(registration);
+    connection.record_heard();
+    tokio::time::advance(SILENCE_MAX).await;
+    assert_eq!(attached.list(), []);
 }
