@@ -237,7 +237,10 @@ impl ListenerState {
         read: Bytes,
     ) {
         let next = self.targets.relay.next_hop(&self.plane.view().site.cluster, cluster, gateway);
-        let Some(next) = next else { return self.metrics().count_failed_handshake(FailureReason::Name) };
+        // Only pods forward to their siblings.
+        let next = next.filter(|hop| matches!(hop, RelayHop::Attached(_)) || self.targets.siblings.is_some());
+        // This is no failed handshake: peers ask every relay for a gateway that restarts.
+        let Some(next) = next else { return tracing::debug!(%cluster, "the target is not attached to this relay") };
         match self.targets.relay.admit(cluster, admitted.peer.ip()) {
             Ok(permit) => admitted.entry = permit,
             Err(reason) => return self.metrics().count_refusal(reason),

@@ -134,6 +134,8 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'isthmus_ejections_total{instance="a",service="shop/reviews"}', values: '0+1x40'}
+      # The rolling restart of two gateways.
+      - {series: 'isthmus_ejections_total{instance="b",service="shop/reviews"}', values: '0x18 1x3 2x20'}
     alert_rule_test:
       - eval_time: 35m
         alertname: IsthmusTrafficRoutedAround
