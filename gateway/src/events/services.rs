@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn export_that_the_health_report_lacks_is_no_outage_but_one_without_instances_is() {
         let world = World::sample();
-        let mut view = View::clone(&world.state.snapshots.borrow());
+        let mut view = View::clone(&world.state.read(UnixMillis(0)).snapshot);
         let mut service = Service::clone(view.service("shop", "reviews").expect("known"));
         let name = service.name.clone();
         service.exported_here = false;
