@@ -7,6 +7,8 @@ pub mod exposition;
 
 use std::fmt::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::authorization::Permitted;
@@ -203,6 +205,8 @@ pub struct Metrics {
     pub retries: Family<ServiceLabels, Counter>,
     /// Ejected destinations.
     pub ejections: Family<ServiceLabels, Counter>,
+    /// The sum of the ejections' lengths. It tells a lasting fault from the short ejections of restarts.
+    ejection_seconds: Family<ServiceLabels, Counter<f64, AtomicU64>>,
     /// Requests and connections that a policy in a dry run would have denied.
     dry_run_denials: Family<PolicyLabels, Counter>,
     /// Open tunnel sessions to other proxies.
@@ -256,6 +260,7 @@ impl Metrics {
             latency,
             retries: Family::default(),
             ejections: Family::default(),
+            ejection_seconds: Family::default(),
             dry_run_denials: Family::default(),
             tunnels: Gauge::default(),
             redirection_lost: Gauge::default(),
@@ -279,6 +284,8 @@ impl Metrics {
             metrics.retries.clone(),
         );
         registry.register("ejections", "Destinations taken out after failures", metrics.ejections.clone());
+        let help = "Length of all ejections, counted when each begins";
+        registry.register_with_unit("ejection", help, Unit::Seconds, metrics.ejection_seconds.clone());
         let help = "Requests and connections that a policy in a dry run would have denied";
         registry.register("dry_run_denials", help, metrics.dry_run_denials.clone());
         registry.register("tunnel_sessions", "Open tunnel sessions", metrics.tunnels.clone());
@@ -315,6 +322,14 @@ impl Metrics {
         let labels = ServiceLabels { service };
         drop(self.retries.get_or_create(&labels));
         drop(self.ejections.get_or_create(&labels));
+        drop(self.ejection_seconds.get_or_create(&labels));
+    }
+
+    /// Counts an ejection that begins.
+    pub(crate) fn count_ejection(&self, service: String, length: Duration) {
+        let labels = ServiceLabels { service };
+        self.ejections.get_or_create(&labels).inc();
+        self.ejection_seconds.get_or_create(&labels).inc_by(length.as_secs_f64());
     }
 
     /// Counts a request or connection if a policy in a dry run would have denied it.
@@ -371,6 +386,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn ejections_are_counted_with_their_lengths() {
+        let mut registry = Registry::default();
+        let metrics = Metrics::register(&mut registry);
+        for millis in [500, 2_000] {
+            metrics.count_ejection("shop/reviews".to_owned(), Duration::from_millis(millis));
+        }
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
+        assert!(text.contains("isthmus_ejections_total{service=\"shop/reviews\"} 2\n"), "{text}");
+        assert!(text.contains("isthmus_ejection_seconds_total{service=\"shop/reviews\"} 2.5\n"), "{text}");
+    }
+
+    #[test]
     fn alerting_series_exist_from_the_start_in_lower_snake_case() {
         let mut registry = Registry::default();
         let metrics = Metrics::register(&mut registry);
@@ -382,6 +410,7 @@ mod tests {
             "isthmus_ejections_total{service=\"\"} 0",
             "isthmus_retries_total{service=\"\"} 0",
             "isthmus_ejections_total{service=\"shop/reviews\"} 0",
+            "isthmus_ejection_seconds_total{service=\"shop/reviews\"} 0.0",
             "isthmus_handshakes_failed_total{reason=\"tls\"} 0",
             "isthmus_handshakes_failed_total{reason=\"identity\"} 0",
             "isthmus_connections_refused_total{reason=\"source\"} 0",

@@ -85,9 +85,13 @@ groups:
         expr: max by (service, failed_cluster) (isthmus_failover_seconds) >= 600
         labels: {severity: warning}
         annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}
-      # The window of ejections is shorter than `for`, so that those of one restart raise no alert.
+      # Restarts and short losses eject a path for a second, so the alert needs ejections for 5 % of the time. Their window
+      # is shorter than `for`, and longer than the longest ejection by Istio's defaults. Proxies before 0.5.0 only count them.
       - alert: IsthmusTrafficRoutedAround
-        expr: sum by (instance, service) (rate(isthmus_ejections_total[7m])) > 0 or sum by (instance, service) (rate(isthmus_retries_total[15m])) > 1
+        expr: >-
+          sum by (instance, service) (rate(isthmus_ejection_seconds_total[7m])) > 0.05
+          or (sum by (instance, service) (rate(isthmus_ejections_total[7m])) > 0 unless on (instance) isthmus_ejection_seconds_total)
+          or sum by (instance, service) (rate(isthmus_retries_total[15m])) > 1
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/how-to/monitoring.md#alerts}

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use super::PortBalancer;
 use super::ejection::EjectionLimit;
-use crate::metrics::ServiceLabels;
 use crate::upstream::balance::candidates::{Candidate, ComparedGroup};
 use crate::upstream::balance::circuit_breaker::{BreakerOverflow, BreakerPermit, ResourceKind};
 use crate::upstream::balance::hangs::CallKind;
@@ -290,8 +289,7 @@ impl Pick {
     ) {
         let Some(ejected_for) = target.update_record(change) else { return };
         self.traffic.generation.fetch_add(1, Ordering::AcqRel);
-        let labels = ServiceLabels { service: self.traffic.service.to_string() };
-        self.traffic.metrics.ejections.get_or_create(&labels).inc();
+        self.traffic.metrics.count_ejection(self.traffic.service.to_string(), ejected_for);
         tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");
     }
 }
