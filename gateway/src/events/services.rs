@@ -26,6 +26,9 @@ const LISTED_CLUSTERS_MAX: usize = 3;
 const NEW_EXPORT_GRACE: Duration = Duration::from_secs(120);
 /// The least grace period, within which the view has the new export.
 const NEW_EXPORT_GRACE_MIN: Duration = Duration::from_secs(3);
+/// How long a health report may lack a registered export. That covers an election. Without a quorum, the export stays
+/// registered, and its calls fail.
+const UNREPORTED_GRACE: Duration = Duration::from_secs(30);
 
 /// Tracks the services that have failed over or are unavailable.
 #[derive(Default)]
@@ -34,9 +37,9 @@ pub(super) struct ServiceEvents {
     /// The creation time of each export whose instances are still starting. The cluster is `None` if the whole service
     /// is new.
     starting: BTreeMap<(ServiceName, Option<ClusterName>), UnixMillis>,
-    /// The services with an export that its cluster's health report lacks. The report may come without changing the
-    /// view, so they are evaluated at each update.
-    unreported: BTreeSet<ServiceName>,
+    /// Since when each service has had an export that its cluster's health report lacks. The report may come without
+    /// changing the view, so these services are evaluated at each update.
+    unreported: BTreeMap<ServiceName, UnixMillis>,
 }
 
 impl ServiceEvents {
@@ -65,7 +68,7 @@ impl ServiceEvents {
     pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         // Do this before updating `states`: it needs the previous states, which were valid until now.
         self.expire_grace_periods(now.now);
-        let mut changed = std::mem::take(&mut self.unreported);
+        let mut changed: BTreeSet<_> = self.unreported.keys().cloned().collect();
         changed.extend(before.snapshot.services.diff(&now.snapshot.services).map(|change| key(change).clone()));
         for name in &changed {
             self.evaluate(now, name);
@@ -95,7 +98,7 @@ impl ServiceEvents {
         self.starting.retain(|(name, cluster), at| {
             let mut keys = self.states.get(name).into_iter().flat_map(Observations::keys);
             let is_unready =
-                self.unreported.contains(name) || keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
+                self.unreported.contains_key(name) || keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
             now.since(*at) < if is_unready { NEW_EXPORT_GRACE } else { NEW_EXPORT_GRACE_MIN }
         });
     }
@@ -103,9 +106,14 @@ impl ServiceEvents {
     fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
         let service = now.snapshot.services.get(name).filter(|service| service.federated);
         if service.is_some_and(|service| service.remotes.iter().any(|remote| is_unreported(now, name, remote))) {
-            self.unreported.insert(name.clone());
+            self.unreported.entry(name.clone()).or_insert(now.now);
+        } else {
+            self.unreported.remove(name);
         }
-        match service.and_then(|service| observe_service(now, service)).filter(|states| !states.is_empty()) {
+
+        let awaits_reports = self.unreported.get(name).is_some_and(|since| now.now.since(*since) < UNREPORTED_GRACE);
+        let states = service.and_then(|service| observe_service(now, service, awaits_reports));
+        match states.filter(|states| !states.is_empty()) {
             Some(states) => self.states.insert(name.clone(), states),
             None => self.states.remove(name),
         };
@@ -172,9 +180,15 @@ fn local_capacity<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCap
     }
 }
 
-/// Lists the other clusters' reported capacities, without those of clusters that are off and may be.
-fn remote_capacities<'a>(now: &GatewaySnapshot, service: &'a Service) -> impl Iterator<Item = ClusterCapacity<'a>> {
-    let reported = service.remotes.iter().filter(|one| !is_unreported(now, &service.name, one));
+/// Lists the other clusters' capacities. It leaves out a cluster that is down and declared as `may_be_off`, and one
+/// whose report is awaited.
+fn remote_capacities<'a>(
+    now: &GatewaySnapshot,
+    service: &'a Service,
+    awaits_reports: bool,
+) -> impl Iterator<Item = ClusterCapacity<'a>> {
+    let reported =
+        service.remotes.iter().filter(move |one| !(awaits_reports && is_unreported(now, &service.name, one)));
     let all = reported.map(|one| ClusterCapacity {
         cluster: &one.cluster.name,
         capacity: one.capacity,
@@ -184,10 +198,10 @@ fn remote_capacities<'a>(now: &GatewaySnapshot, service: &'a Service) -> impl It
     all.filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
 }
 
-fn observe_service(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
+fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: bool) -> Option<Observations> {
     let own = &now.config.cluster;
     let here = (service.exported_here || service.has_failed_over()).then(|| local_capacity(service, own));
-    let offers: Vec<_> = here.into_iter().chain(remote_capacities(now, service)).collect();
+    let offers: Vec<_> = here.into_iter().chain(remote_capacities(now, service, awaits_reports)).collect();
     offers.iter().find(|offer| offer.spillover_percent() > 0)?;
     if offers.iter().all(|offer| offer.spillover_percent() == 100) {
         let cause = join_truncated(
@@ -360,7 +374,7 @@ mod tests {
         service.remotes[0].capacity.ready = west;
         Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut().for_each(|gateway| gateway.reach = reach);
         change(&mut service);
-        let states = observe_service(&now, &service).unwrap_or_default().into_values();
+        let states = observe_service(&now, &service, false).unwrap_or_default().into_values();
         states.map(|seen| format!("{}: {}", seen.what, seen.cause.unwrap_or_default())).collect()
     }
 
@@ -444,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn export_that_the_health_report_lacks_is_no_outage_but_one_without_instances_is() {
+    fn export_that_the_health_report_lacks_is_an_outage_only_after_a_grace_period() {
         let world = World::sample();
         let mut view = View::clone(&world.state.read(UnixMillis(0)).snapshot);
         let mut service = Service::clone(view.service("shop", "reviews").expect("known"));
@@ -464,6 +478,13 @@ mod tests {
         assert_eq!(services.current_observations().count(), 0);
 
         services.update(&unreported, &with_report(OrdMap::unit(name, Capacity::default())));
-        assert_eq!(services.current_observations().count(), 1);
+        assert_eq!(services.current_observations().count(), 1, "an export without instances");
+
+        for (millis, count) in [(60_000, 0), (89_000, 0), (90_000, 1)] {
+            let mut now = with_report(OrdMap::new());
+            now.now = UnixMillis(millis);
+            services.update(&world.state.read(UnixMillis(0)), &now);
+            assert_eq!(services.current_observations().count(), count, "at {millis} ms");
+        }
     }
 }
