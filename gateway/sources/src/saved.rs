@@ -82,8 +82,11 @@ pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Option<T> {
 pub(crate) fn write_json(file: &Path, content: &impl Serialize) -> io::Result<()> {
     let draft = file.with_extension("draft");
     let mut written = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
-    written.write_all(&serde_json::to_vec(content)?)?;
-    written.sync_all()?;
+    if let Err(error) = written.write_all(&serde_json::to_vec(content)?).and_then(|()| written.sync_all()) {
+        // A partial draft would keep the registry's disk full.
+        let _ = fs::remove_file(draft);
+        return Err(error);
+    }
     fs::rename(draft, file)
 }
 
