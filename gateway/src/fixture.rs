@@ -1,12 +1,13 @@
-//! A gateway of `us-east` without services, and a client for its ports. For tests only.
+//! A gateway of `us-east` without services, beside `us-west`, and a client for its ports. For tests only.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::name::FederationDomain;
+use isthmus_model::name::locality::Proximity;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::view::{Coverage, Site, View};
+use isthmus_model::view::{Coverage, RemoteCluster, Site, View};
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
@@ -30,7 +31,16 @@ pub(crate) fn gateway_and_client() -> (DataPlane, TlsConnector) {
     let client = TlsConnector::from(trusting().client_config(Arc::new(|_: &SpiffeId| true), &[b"h2"]));
 
     let site = Site { federation: domain, cluster, locality: "r1".parse().expect("valid") };
-    let (_, view) = watch::channel(Arc::new(View::empty(site, Coverage::Complete)));
+    let west = RemoteCluster {
+        name: "us-west".parse().expect("valid"),
+        locality: "r2".parse().expect("valid"),
+        proximity: Proximity::OtherRegion,
+        trust: Default::default(),
+        gateways: Default::default(),
+    };
+    let mut view = View::empty(site, Coverage::Complete);
+    view.clusters.insert(west.name.clone(), Arc::new(west));
+    let (_, view) = watch::channel(Arc::new(view));
     let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
     (DataPlane::new(view, None, gateway, metrics), client)
 }

@@ -203,3 +203,13 @@ async fn join_over_relayed_connection_is_refused() {
     port.client.connect(name, stream).await.expect_err("closed");
     assert_eq!(port.failed(FailureReason::Name), 1);
 }
+
+#[tokio::test]
+async fn relay_counts_an_unknown_cluster_as_a_failure_but_not_a_detached_member() {
+    let port = Port::serve();
+    for (name, failures) in [("gw-1.gateway.us-west.acme.mesh", 0), ("gw-1.gateway.unknown.acme.mesh", 1)] {
+        let stream = port.connect(SOMEBODY, b"").await;
+        port.client.connect(ServerName::try_from(name).expect("a name"), stream).await.expect_err("closed");
+        assert_eq!(port.failed(FailureReason::Name), failures, "{name}");
+    }
+}
