@@ -30,7 +30,9 @@ pub(crate) async fn wait_for_successor(catch_up: &CatchUp, paths: &PathTable) {
         );
     }
     if !wait_while(began + PATHS_WITHIN, || has_more_paths(&catch_up.read(), paths)).await {
-        tracing::warn!("some clusters have no path to this cluster's other gateways; see `isthmus cluster list`");
+        tracing::warn!(
+            "some clusters are untrusted, or report no path to this cluster's other gateways; see `isthmus cluster list`"
+        );
     }
 }
 
@@ -76,7 +78,8 @@ struct PathReports<'a> {
     /// The running siblings. One that has just started has no report yet.
     siblings: Vec<(NodeId, Option<&'a ReachabilityReport>)>,
     remote: Vec<&'a ReachabilityReport>,
-    /// The remote gateways that call this cluster, and so watch all of its gateways.
+    /// The remote gateways that call this cluster, and so watch all of its gateways. The report of an untrusted one
+    /// lists no paths, so it gets the whole wait.
     callers: Vec<&'a ReachabilityReport>,
 }
 
