@@ -75,7 +75,7 @@ sim-brownout-nightly SEEDS="20":
 
 # Routine work under calls that must neither fail nor move, for about so many minutes (root; tests/README.md)
 quiet-day SEED="0" MINUTES="20":
-    QUIET_SEED={{SEED}} QUIET_MINUTES={{MINUTES}} cargo test --workspace --test e2e -- --ignored --nocapture --exact quiet_day::routine_work_fails_and_moves_no_call
+    QUIET_SEED={{SEED}} QUIET_MINUTES={{MINUTES}} .ci/quiet-day
 
 # The messages of 1,000 idle gateways
 sim-fleet:
