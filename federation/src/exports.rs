@@ -56,8 +56,8 @@ pub async fn sync(
             let known = peers.borrow_and_update().clone();
             draining = registry.draining_since(&cluster);
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
-            // A saved catalog may be older than the registry's record. A drain does not depend on the catalog.
-            let is_informed = drained || !catalog.freshness.is_saved();
+            // A frozen catalog may be older than the registry's record. A drain does not depend on the catalog.
+            let is_informed = drained || catalog.freshness.is_current();
             let speaks = is_informed && export_writer::is_speaker(own, &registry, &known);
             let offered = if drained { &nothing } else { &catalog };
             let record = registry.exports_of(&cluster);

@@ -62,11 +62,12 @@ impl KnownState {
         all.map(|(id, _)| *id).filter(move |id| self.peers.get(id).map_or(Reach::Unknown, |peer| peer.reach) == reach)
     }
 
-    /// Returns the sibling with the freshest catalog, if that is fresher than this gateway's.
+    /// Returns the sibling with the freshest catalog, if that is fresher than this gateway's saved one. A gateway that
+    /// loses the API later follows none: each outage would move sidecars to the gateway that notices it last.
     pub(crate) fn fresher_sibling(&self) -> Option<NodeId> {
         let (freshness, id) =
             self.siblings(Reach::Up).filter_map(|id| Some((self.peers.get(&id)?.catalog, id))).max()?;
-        (freshness > self.view.catalog).then_some(id)
+        (self.view.catalog.is_saved() && freshness > self.view.catalog).then_some(id)
     }
 
     /// Whether all siblings were tried, and each exporting cluster has a gateway that is up. With `accepts_down`, or if

@@ -1,4 +1,4 @@
-//! A gateway that starts from its saved catalog, because the Kubernetes API is down.
+//! A gateway that loses the Kubernetes API, or starts from its saved catalog because that is down.
 
 use std::convert::Infallible;
 use std::fs;
@@ -139,4 +139,33 @@ async fn a_gateway_with_a_saved_catalog_follows_its_sibling_and_changes_no_expor
     // With the API, it writes again.
     let _api = api_server(&oldest, "ratings", instance).await;
     wait_until("the gateway to write", async || services_at(&west).await == ["shop/ratings"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_that_has_lost_the_api_leaves_exports_to_its_sibling_and_reverts_none() {
+    let [west] = start(["us-west"]).await;
+    let [mut oldest, mut sibling] = ["gw-1", "gw-2"].map(gateway);
+    let instance = sibling.host(20);
+    let _details = application(&sibling, "details", instance).await;
+    let earlier_api = api_server(&oldest, "reviews", oldest.host(20)).await;
+    let _later_api = api_server(&sibling, "details", instance).await;
+    for gateway in [&mut oldest, &mut sibling] {
+        west.admit(gateway, &["--cluster", "us-east"]).await;
+    }
+    settled(&sibling, 2).await;
+    west.sees("reviews", "us-east", 1).await;
+
+    // Only the sibling learns that `details` has replaced `reviews`.
+    drop(earlier_api);
+    wait_until("the sibling to write", async || services_at(&west).await == ["shop/details"]).await;
+
+    // Alone, the oldest gateway does not bring `reviews` back.
+    sibling.process().terminate().expect("it runs");
+    sibling.wait_until_drained().await;
+    settled(&oldest, 2).await;
+    assert_eq!(services_at(&west).await, ["shop/details"]);
+
+    // With the API, it writes again.
+    let _api = api_server(&oldest, "reviews", instance).await;
+    wait_until("the gateway to write", async || services_at(&west).await == ["shop/reviews"]).await;
 }

@@ -79,7 +79,7 @@ pub struct LocalCatalog {
     /// The namespaces and service imports of a Kubernetes cluster; `None` without Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imports: Option<Imports>,
-    /// Whether this is a saved copy.
+    /// Whether it follows the source.
     #[serde(default)]
     pub freshness: CatalogFreshness,
 }
@@ -113,10 +113,10 @@ pub struct Import {
 }
 
 impl LocalCatalog {
-    /// Returns a copy that is marked as saved at `now`. The copy of a copy keeps its time.
+    /// Returns a copy that is marked as saved at `now`. A catalog that is not current keeps its time.
     #[must_use]
     pub fn saved_copy(&self, now: UnixMillis) -> Self {
-        Self { freshness: CatalogFreshness::SavedAt(self.freshness.saved_at().unwrap_or(now)), ..self.clone() }
+        Self { freshness: CatalogFreshness::SavedAt(self.freshness.frozen_at().unwrap_or(now)), ..self.clone() }
     }
 
     /// Whether any of the selectors can match something in the cluster. Selectors of namespaces and workloads always

@@ -36,7 +36,7 @@ pub struct PeerHealth {
     pub reach: Reach,
     /// The time of its last message.
     pub heard_at: Option<UnixMillis>,
-    /// Whether it last reported that it cannot write exports: it has no quorum, or runs from a saved catalog.
+    /// Whether it last reported that it cannot write exports: it has no quorum, or its catalog is not current.
     #[serde(default)]
     pub stale: bool,
     /// The freshness of the catalog from which it reports.

@@ -151,11 +151,16 @@ pub fn apply_peer_update(
         has_calls,
         uses_limits,
     });
+    let catalog = match (update.catalog_saved_at, update.catalog_disconnected_at) {
+        (Some(at), _) => CatalogFreshness::SavedAt(UnixMillis(at)),
+        (None, Some(at)) => CatalogFreshness::DisconnectedAt(UnixMillis(at)),
+        (None, None) => CatalogFreshness::Current,
+    };
     Ok(PeerHealth {
         reach: Reach::Up,
         heard_at: Some(heard_at),
         stale,
-        catalog: update.catalog_saved_at.map(UnixMillis).map(CatalogFreshness::SavedAt).unwrap_or_default(),
+        catalog,
         services,
         instances,
         variants,

@@ -18,7 +18,7 @@ mod watch;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 pub use attachment::{Detached, detached};
 use gateways::IngressKind;
@@ -35,6 +35,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::ingress::{CaBundleRef, IngressGateway};
 use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::value::freshness::CatalogFreshness;
 use kube::Client;
 pub use survey::{ClusterSurvey, Remark};
 use tokio::sync::{mpsc, watch as channel};
@@ -143,6 +144,8 @@ struct Following {
     awaited: BTreeSet<WatchedResource>,
     /// The ConfigMaps and Secrets to read, once the objects that name them have been listed.
     named: channel::Sender<Option<BTreeSet<ObjectKey>>>,
+    /// The start of the present outage of the API, if it began after the first lists.
+    disconnected_at: Option<SystemTime>,
 }
 
 impl Following {
@@ -176,7 +179,7 @@ impl Following {
             .chain([WatchedResource::Pods, WatchedResource::Namespaces, WatchedResource::Imports])
             .chain(IngressKind::ALL.map(WatchedResource::Ingress))
             .collect();
-        Self { index, changed, awaited, named }
+        Self { index, changed, awaited, named, disconnected_at: None }
     }
 
     /// Returns the initial state from the API server. After [`LIST_WITHIN`], returns the saved catalog `before`
@@ -242,17 +245,12 @@ impl Following {
         let mut copies = fallback.catalog.subscribe();
         loop {
             let is_listed = self.awaited.is_empty();
-            let catalog = if is_listed { self.index.catalog() } else { copies.borrow_and_update().clone() };
+            let catalog = if is_listed { self.listed_catalog() } else { copies.borrow_and_update().clone() };
             if is_listed && copies.borrow().freshness.is_saved() {
                 // Free the memory of the copy.
                 fallback.catalog.send_replace(Arc::default());
             }
-            let instances = [
-                WatchedResource::Objects(ObjectKind::Service),
-                WatchedResource::Objects(ObjectKind::EndpointSlice),
-                WatchedResource::Pods,
-            ];
-            let is_stale = !is_listed || instances.into_iter().any(|watched| self.index.is_failing(watched));
+            let is_stale = !is_listed || !catalog.freshness.is_current();
             if is_stale != publisher.borrow().stale_since.is_some() {
                 // A gateway that crashes during an outage of the API then starts with all that it knew.
                 save.reset_immediately();
@@ -265,6 +263,23 @@ impl Following {
                 _ = save.tick() => fallback.save(catalog).await,
             }
         }
+    }
+
+    /// Returns the catalog of the listed objects. It is marked while a watch of the instances fails.
+    fn listed_catalog(&mut self) -> Arc<LocalCatalog> {
+        let catalog = self.index.catalog();
+        let instances = [
+            WatchedResource::Objects(ObjectKind::Service),
+            WatchedResource::Objects(ObjectKind::EndpointSlice),
+            WatchedResource::Pods,
+        ];
+        if !instances.into_iter().any(|watched| self.index.is_failing(watched)) {
+            self.disconnected_at = None;
+            return catalog;
+        }
+        let at = *self.disconnected_at.get_or_insert_with(SystemTime::now);
+        let freshness = CatalogFreshness::DisconnectedAt(at.into());
+        Arc::new(LocalCatalog { freshness, ..LocalCatalog::clone(&catalog) })
     }
 
     fn scan(&mut self) -> Scan {

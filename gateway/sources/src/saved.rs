@@ -134,7 +134,7 @@ spec: {action: DENY, rules: [{to: [{operation: {paths: [/admin]}}]}]}
         assert!(Saved::new(file.clone()).load().is_none());
         Saved::new(file.clone()).save(&catalog);
         let loaded = Saved::new(file.clone()).load().expect("saved");
-        assert_eq!(*loaded, catalog.saved_copy(loaded.freshness.saved_at().expect("a copy")));
+        assert_eq!(*loaded, catalog.saved_copy(loaded.freshness.frozen_at().expect("a copy")));
 
         let mut of_earlier_version = serde_json::to_value(&*catalog).expect("JSON");
         of_earlier_version.as_object_mut().expect("an object").remove("freshness");

@@ -57,13 +57,19 @@ pub(crate) struct OwnReport {
 /// Adds the fields that every update has.
 pub(super) fn with_common_fields(change: HealthUpdate, report: &OwnReport) -> HealthUpdate {
     let clock = UnixMillis::from(SystemTime::now()).0;
+    let (catalog_saved_at, catalog_disconnected_at) = match report.catalog {
+        CatalogFreshness::SavedAt(at) => (Some(at.0), None),
+        CatalogFreshness::DisconnectedAt(at) => (None, Some(at.0)),
+        CatalogFreshness::Current => (None, None),
+    };
     HealthUpdate {
         protocol: LATEST,
         keeps_clients: true,
         knows_sidecars: true,
         clock,
         activity: Some(report.activity),
-        catalog_saved_at: report.catalog.saved_at().map(|at| at.0),
+        catalog_saved_at,
+        catalog_disconnected_at,
         ..change
     }
 }
@@ -131,7 +137,7 @@ impl HealthReporter {
         let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
         let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
         let is_urgent = activity != last.report.activity
-            || view.catalog.is_saved() != last.report.catalog.is_saved()
+            || view.catalog.is_current() != last.report.catalog.is_current()
             || renewals != last.renewals
             || now.since(last.at).max(last.at.since(now)) >= last.renew_after
             // Sign again when the federation has doubled: a new gateway signs its first summary before it knows the
@@ -147,7 +153,7 @@ impl HealthReporter {
         }
         let mut report = OwnReport {
             offered,
-            stale: view.agreement.stale_since.is_some() || view.catalog.is_saved(),
+            stale: view.agreement.stale_since.is_some() || !view.catalog.is_current(),
             catalog: view.catalog,
             activity,
             summary: last.report.summary.clone(),

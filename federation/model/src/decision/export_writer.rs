@@ -2,7 +2,7 @@
 //!
 //! All gateways of a cluster get the same manifests, but not at the same moment. If each wrote its own state, they
 //! would revert each other's changes. So only one writes: the oldest that is not known to be down or without a quorum,
-//! in which case it could not write. A gateway that runs from a saved catalog reports the same flag, `stale`.
+//! in which case it could not write. A gateway whose catalog is not current reports the same flag, `stale`.
 
 use crate::health::{PeerTable, Reach};
 use crate::registry::Registry;

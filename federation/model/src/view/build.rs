@@ -355,8 +355,8 @@ impl ViewSources {
         // the fewest losses do, because a gateway without a history takes starting instances for lost.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
         let rank = |Capacity { ready, total }| (ready, total > 0, Reverse(total));
-        // A saved catalog may be older than the export, so its silence does not mean that no instance is ready.
-        let knows_service = |peer: &&PeerHealth| !peer.catalog.is_saved() || peer.services.contains_key(name);
+        // A frozen catalog may be older than the export, so its silence does not mean that no instance is ready.
+        let knows_service = |peer: &&PeerHealth| peer.catalog.is_current() || peer.services.contains_key(name);
         let peer = self.health_reports(cluster).filter(knows_service).max_by_key(|peer| rank(capacity_at(peer)));
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
         // A standby's first instance must be callable without a quorum, so the cluster's own reports add identities to

@@ -1,7 +1,7 @@
-//! Reports of gateways that run from a saved catalog.
+//! Reports of gateways whose catalogs are not current.
 
 use super::*;
-use crate::value::freshness::CatalogFreshness::{Current, SavedAt};
+use crate::value::freshness::CatalogFreshness::{Current, DisconnectedAt, SavedAt};
 
 #[test]
 fn only_reports_from_the_freshest_catalog_count() {
@@ -19,8 +19,14 @@ fn only_reports_from_the_freshest_catalog_count() {
         (Current, Current, Reach::Up, [9, 3]),
         (SavedAt(UnixMillis(1)), Current, Reach::Up, [2, 3]),
         (SavedAt(UnixMillis(1)), SavedAt(UnixMillis(2)), Reach::Up, [2, 3]),
+        (DisconnectedAt(UnixMillis(1)), Current, Reach::Up, [2, 3]),
+        (DisconnectedAt(UnixMillis(1)), DisconnectedAt(UnixMillis(2)), Reach::Up, [2, 3]),
+        // A running gateway outranks a file from the same outage, but not a much later one.
+        (SavedAt(UnixMillis(70_000)), DisconnectedAt(UnixMillis(1)), Reach::Up, [2, 3]),
+        (DisconnectedAt(UnixMillis(1)), SavedAt(UnixMillis(600_000)), Reach::Up, [2, 3]),
         // Alone, the saved catalog counts. A service that it lacks is unknown, not empty.
         (SavedAt(UnixMillis(1)), Current, Reach::Down, [9, 1]),
+        (DisconnectedAt(UnixMillis(1)), Current, Reach::Down, [9, 1]),
         (Current, Current, Reach::Down, [9, 0]),
     ] {
         world.peers[&first].catalog = of_first;
