@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::catch_up::CatchUp;
 use crate::token_keys::TokenKeys;
@@ -131,26 +131,35 @@ async fn follow_catalog(mut client: SiblingClient<Channel>, fallback: &FallbackC
 
 /// Copies the newer JWT keys of each sibling that comes up. Runs until dropped.
 pub(crate) async fn copy_token_keys(mut catch_up: CatchUp, keys: TokenKeys) {
-    let mut asked = BTreeSet::new();
+    let mut copied = BTreeSet::new();
     loop {
         let up: BTreeSet<NodeId> = catch_up.read().siblings(Reach::Up).collect();
-        for sibling in up.difference(&asked) {
+        let mut failed = BTreeSet::new();
+        for sibling in up.difference(&copied) {
             if let Some(client) = client_for(&catch_up, *sibling)
                 && let Err(error) = request_keys(client, &keys).await
             {
                 tracing::debug!(%error, "cannot copy a sibling's keys of token issuers");
+                failed.insert(*sibling);
             }
         }
         catch_up.has_asked_for_keys.fetch_or(!up.is_empty(), Ordering::Relaxed);
-        asked = up;
-        if catch_up.peers.changed().await.is_err() {
+        copied = &up - &failed;
+
+        if !failed.is_empty() {
+            sleep(COPY_INTERVAL).await;
+        } else if catch_up.peers.changed().await.is_err() {
             return;
         }
     }
 }
 
 async fn request_keys(mut client: SiblingClient<Channel>, keys: &TokenKeys) -> anyhow::Result<()> {
-    let copy = timeout(KEYS_WITHIN, client.get_token_keys(Filler::default())).await??.into_inner();
+    let copy = match timeout(KEYS_WITHIN, client.get_token_keys(Filler::default())).await? {
+        // Version 0.4.0 shares no keys.
+        Err(status) if status.code() == Code::Unimplemented => return Ok(()),
+        answer => answer?.into_inner(),
+    };
     if keys.adopt_newer(serde_json::from_slice(&copy.json)?) {
         sleep(KEYS_APPLIED_AFTER).await;
     }
