@@ -103,6 +103,18 @@ const ERROR_RATE_TTL: Duration = Duration::from_secs(60);
 /// The time without a successful call after which an upstream may be considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(2);
 
+/// The evidence that an upstream fails new calls, since its last success. A crashed gateway or a restarted application
+/// breaks all open calls at once, which says nothing about the next one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum ErrorEvidence {
+    #[default]
+    None,
+    /// Calls broke, but all had begun before the first one did, at this time.
+    BrokeAt(Instant),
+    /// The application answered with an error, or a later call broke too.
+    FailsNewCalls,
+}
+
 /// One upstream of one service, shared by all requests to it.
 #[derive(Debug)]
 pub(super) struct UpstreamState {
@@ -116,6 +128,7 @@ pub(super) struct UpstreamState {
     /// The time of the upstream's last successful call, and the number of failed or declined calls since.
     last_success_micros: AtomicU64,
     consecutive_errors: AtomicU64,
+    evidence: Mutex<ErrorEvidence>,
     /// Whether `record` has failures. If not, its lock is not taken.
     has_failures: AtomicBool,
     record: Mutex<OutlierRecord>,
@@ -137,6 +150,7 @@ impl UpstreamState {
             last_error_micros: AtomicU64::new(0),
             last_success_micros: AtomicU64::new(0),
             consecutive_errors: AtomicU64::new(0),
+            evidence: Mutex::default(),
             has_failures: AtomicBool::new(false),
             record: Mutex::default(),
             is_new: AtomicBool::new(false),
@@ -178,10 +192,33 @@ impl UpstreamState {
         let unserved = (self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + if is_served { 0 } else { 1_000 })
             / ERROR_RATE_SMOOTHING;
         self.error_permille.store(unserved, Ordering::Relaxed);
-        let in_row = if is_served { 0 } else { self.consecutive_errors.load(Ordering::Relaxed) + 1 };
-        self.consecutive_errors.store(in_row, Ordering::Relaxed);
+        let in_row = self.consecutive_errors.load(Ordering::Relaxed);
+        self.consecutive_errors.store(if is_served { 0 } else { in_row + 1 }, Ordering::Relaxed);
+        if is_served && in_row > 0 {
+            *self.evidence.lock() = ErrorEvidence::None;
+        }
         let at = if is_served { &self.last_success_micros } else { &self.last_error_micros };
         at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
+    }
+
+    /// Records an error of the application.
+    pub(super) fn record_error_response(&self) {
+        *self.evidence.lock() = ErrorEvidence::FailsNewCalls;
+    }
+
+    /// Records a reset or a timeout of a call that began at `began`.
+    pub(super) fn record_reset(&self, began: Instant, now: Instant) {
+        let mut evidence = self.evidence.lock();
+        *evidence = match *evidence {
+            ErrorEvidence::None => ErrorEvidence::BrokeAt(now),
+            ErrorEvidence::BrokeAt(first) if began > first => ErrorEvidence::FailsNewCalls,
+            known => known,
+        };
+    }
+
+    /// Whether the errors since the last success are more than one break of the open calls.
+    pub(super) fn fails_new_calls(&self) -> bool {
+        *self.evidence.lock() == ErrorEvidence::FailsNewCalls
     }
 
     /// Whether the upstream failed or declined its last `calls` calls, and has had no success for [`DEAD_AFTER`].

@@ -48,6 +48,8 @@ pub struct Pick {
     waiting_since: Instant,
     /// Whether this attempt's latency goes into the latency average.
     is_timed: bool,
+    /// Whether the response has begun.
+    has_response: bool,
     /// The destination that is suspected of hanging, if this attempt was diverted from it as a probe.
     pub(super) suspect: Option<Arc<UpstreamState>>,
 }
@@ -74,6 +76,7 @@ impl Pick {
             header_latency_secs: None,
             waiting_since: now,
             is_timed: true,
+            has_response: false,
             suspect: None,
         }
     }
@@ -125,6 +128,7 @@ impl Pick {
         self.eject_suspect_if_hung(now);
         self.header_latency_secs = self.is_timed.then(|| self.time_waited(now).as_secs_f32());
         (self.is_timed, self.suspect) = (false, None);
+        self.has_response = true;
     }
 
     /// Records that the server has spoken first on a connection of this kind.
@@ -264,6 +268,7 @@ impl Pick {
         let policy = &self.policy.outliers;
         if !failure.is_certain() {
             self.target().record_served(false, now);
+            self.record_standby_evidence(failure, now);
         }
         let spare = !failure.is_certain()
             && match self.ejection_limit {
@@ -277,6 +282,23 @@ impl Pick {
         self.update_outlier_record(self.blamed_target(failure), &failure, |record| {
             record.record_failure(failure, policy, spare, now)
         });
+    }
+
+    /// Records whether the failure shows that new calls fail. The break of a stream does not.
+    fn record_standby_evidence(&self, failure: FailureKind, now: Instant) {
+        let target = self.target();
+        if target.fails_new_calls() {
+            return;
+        }
+        if failure != FailureKind::Reset {
+            target.record_error_response();
+        } else if !self.has_response || self.time_waited(now).as_secs_f64() <= STREAM_SECS_MIN {
+            target.record_reset(self.waiting_since, now);
+        }
+        // The decision for a standby is cached, and a failure during an ejection does not renew it otherwise.
+        if target.fails_new_calls() && !target.is_usable(now) {
+            self.traffic.generation.fetch_add(1, Ordering::AcqRel);
+        }
     }
 
     /// Applies `change` to the target's outlier record. If it returns an ejection's duration, invalidates the plans,

@@ -157,7 +157,8 @@ impl StandbyGate {
         // One error ejects an instance that is on trial after a lost connection, which is too little for a standby.
         let is_stated = service.traffic_policy(self.port).outliers.is_stated;
         let is_failing = |target: &&Arc<UpstreamState>| {
-            target.is_out_for_its_answers(is_stated || target.is_failing_all_calls(DEAD_RESET_THRESHOLD, now), now)
+            let has_enough_errors = is_stated || target.is_failing_all_calls(DEAD_RESET_THRESHOLD, now);
+            target.is_out_for_its_answers(has_enough_errors && target.fails_new_calls(), now)
         };
         self.traffic.targets.lock().values().filter(is_failing).map(|target| target.key.instance()).collect()
     }
@@ -264,3 +265,6 @@ impl StandbyGate {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
