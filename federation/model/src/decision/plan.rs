@@ -21,6 +21,7 @@ pub use lookup::{Lookup, LookupKey};
 pub use rendezvous::AffinityTable;
 
 use crate::decision::affinity::score;
+use crate::health::Reach;
 use crate::name::ClusterName;
 use crate::name::locality::{Locality, Proximity};
 use crate::registry::node::NodeId;
@@ -188,6 +189,14 @@ impl Upstream {
     pub fn is_behind_load_balancer(&self) -> bool {
         let Self::Remote { backend, east_west, .. } = self else { return false };
         backend.cluster.gateways.values().filter(|gateway| gateway.east_west == *east_west).count() > 1
+    }
+
+    /// Whether calls avoid the destination, because only gateways at other addresses are up.
+    #[must_use]
+    pub fn has_avoided_gateway(&self) -> bool {
+        let Self::Remote { backend, east_west, .. } = self else { return false };
+        let mut up = backend.cluster.gateways.values().filter(|gateway| gateway.reach != Reach::Down).peekable();
+        up.peek().is_some() && up.all(|gateway| gateway.east_west != *east_west)
     }
 
     /// Returns the load-balancing weight, relative to other destinations of the level.

@@ -144,11 +144,12 @@ impl StandbyGate {
         OpenClusters { service: Arc::new(decision.restrict(service)), decision, _closed: closed }
     }
 
-    /// Whether all instances of `cluster` are among `instances`.
+    /// Whether all instances of `cluster` are among `instances`, on the paths that get calls.
     fn has_only(&self, instances: &BTreeSet<UpstreamKey>, service: &Service, cluster: Option<&ClusterName>) -> bool {
         instances.iter().any(|key| key.cluster() == cluster)
             && paths_to_instances(service, self.port, cluster)
                 .iter()
+                .filter(|path| !path.has_avoided_gateway())
                 .all(|path| instances.contains(&path.key(self.port).instance()))
     }
 

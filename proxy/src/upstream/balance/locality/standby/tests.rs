@@ -1,6 +1,7 @@
+use isthmus_model::health::Reach;
 use isthmus_model::rules::traffic::{OutlierDetection, TrafficPolicy};
 use isthmus_model::service::TrafficClaim;
-use isthmus_model::view::{ClusterSteering, RemoteBackend, Steering};
+use isthmus_model::view::{ClusterSteering, GatewayEndpoint, RemoteBackend, Steering};
 use tokio::time::advance;
 
 use super::*;
@@ -83,5 +84,21 @@ async fn breaks_of_long_streams_do_not_add_up() {
             caller.fail_together(FailureKind::Reset, true, Duration::from_secs(60)).await;
             assert!(!caller.is_standby_open());
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn site_that_fails_every_call_is_left_also_while_one_of_its_gateways_is_down() {
+    // With the first address, the gateways share a load balancer.
+    for address in [[10, 1, 0, 1], [10, 2, 0, 1]] {
+        let mut active = remote(1, 1);
+        let gateways = &mut Arc::make_mut(&mut active.cluster).gateways;
+        let off = GatewayEndpoint { east_west: (address, 15443).into(), reach: Reach::Down, ..gateways[&1].clone() };
+        gateways.insert(0, off);
+        let caller = Caller::new(active, OutlierDetection::default());
+        assert!(!caller.is_standby_open());
+
+        caller.fail_together(FailureKind::ServerError, false, Duration::from_secs(3)).await;
+        assert!(caller.is_standby_open(), "{address:?}");
     }
 }
