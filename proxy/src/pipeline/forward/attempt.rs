@@ -65,7 +65,10 @@ impl Attempt<'_> {
         let sent = match deadline.iter().chain(&own).min() {
             Some(deadline) => {
                 let sent = Box::pin(timeout_at(*deadline, self.send(waiting))).await;
-                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_unresponsive()).into()))
+                sent.unwrap_or_else(|_| {
+                    let is_unconfirmed = waiting.is_timeout_unconfirmed(&self.destination.service);
+                    Err(self.outgoing.timeout_error(is_unconfirmed).into())
+                })
             }
             None => self.send(waiting).await,
         };

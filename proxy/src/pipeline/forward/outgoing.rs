@@ -209,10 +209,10 @@ impl<'a> UpstreamRequest<'a> {
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
-    pub(super) fn timeout_error(&self, is_session_unresponsive: bool) -> AttemptFailure {
+    pub(super) fn timeout_error(&self, is_unconfirmed: bool) -> AttemptFailure {
         let ending = if self.is_uploading() {
             AttemptOutcome::ClientFailed
-        } else if is_session_unresponsive {
+        } else if is_unconfirmed {
             AttemptOutcome::Unconfirmed
         } else {
             AttemptOutcome::TimedOut

@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
+use isthmus_model::decision::plan::standby::has_standby;
+use isthmus_model::view::Service;
 use tokio::time::Instant;
 
 use super::UpstreamRequest;
@@ -42,9 +44,15 @@ impl<'a> PendingAttempt<'a> {
         self.session = Some(lease.liveness().clone());
     }
 
-    /// Whether the request's session has stopped answering pings.
-    pub(super) fn is_session_unresponsive(&self) -> bool {
-        self.session.as_deref().is_some_and(SessionLiveness::is_stalled)
+    /// Whether a timeout may be the network's fault. Beside a standby, which errors can open, that holds until the
+    /// request is known to have arrived: a route's timeout can be shorter than the time in which pings detect a loss.
+    pub(super) fn is_timeout_unconfirmed(&self, service: &Service) -> bool {
+        let session = self.session.as_deref();
+        if !has_standby(service, self.port) {
+            return session.is_some_and(SessionLiveness::is_stalled);
+        }
+        let is_sent = self.outgoing.is_some_and(|outgoing| outgoing.is_sent.load(Ordering::Relaxed));
+        !is_sent || session.is_some_and(|session| !session.confirms_delivery(self.pick.waiting_since()))
     }
 
     pub(super) fn mark_finished(&mut self) {

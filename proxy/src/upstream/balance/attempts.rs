@@ -262,10 +262,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn record_failure(&mut self, pick: &Pick, failure: AttemptFailure) {
         let AttemptFailure { delivery, ending, ref reason, .. } = failure;
         tracing::debug!(service = %self.destinations.all.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
-        // A timeout before the request was sent must not count as an error of the instance, which would open a standby.
-        let is_excused =
-            self.destinations.gate.is_some() && ending == AttemptOutcome::TimedOut && !delivery.may_be_delivered();
-        self.record_ending(pick, if is_excused { AttemptOutcome::Unconfirmed } else { ending });
+        self.record_ending(pick, ending);
         self.destinations.record_failure(pick, &failure);
         self.tried.unresponsive.extend((ending == AttemptOutcome::ConnectFailed).then(|| pick.key().path()));
         let round_trip = self.destinations.all.sessions.round_trip(pick.key()).unwrap_or_default();
