@@ -51,6 +51,8 @@ use crate::rate_limit::federated::FederatedLimits;
 /// The longest that a request waits for a missing part of the view. The gateway answers from memory, so a longer
 /// wait means that it is gone.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The further wait for a gateway that has just started, and needs up to 5 s to catch up.
+pub(crate) const STARTING_GATEWAY_WITHIN: Duration = Duration::from_secs(4);
 
 /// The capacity of the queue of lookups from the data plane to the agent. The queue does not drain without a gateway; a
 /// request that finds it full waits as long as it would for an answer.
@@ -132,6 +134,11 @@ impl AgentState {
     #[must_use]
     pub fn is_ready(&self, now: SystemTime) -> bool {
         self.generation > 0 && self.is_certified(now)
+    }
+
+    /// Whether the gateway has only greeted the sidecar. One that starts holds its view back until it has caught up.
+    pub(crate) fn awaits_first_update(&self) -> bool {
+        self.gateway.is_some() && self.heard_at == Some(self.since)
     }
 
     fn is_certified(&self, now: SystemTime) -> bool {

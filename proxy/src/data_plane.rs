@@ -18,9 +18,9 @@ use isthmus_model::view::{Service, View};
 use isthmus_settings::limits::ClientLimits;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::agent::{ANSWER_WITHIN, AgentHandle};
+use crate::agent::{ANSWER_WITHIN, AgentHandle, STARTING_GATEWAY_WITHIN};
 use crate::comparisons::Comparisons;
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
@@ -380,7 +380,7 @@ impl DataPlane {
     }
 
     /// Looks up the service at `host`:`port`. If a partial view lacks it, asks the gateway and waits. Returns
-    /// [`Lookup::NotRequested`] only if no answer comes within [`ANSWER_WITHIN`].
+    /// [`Lookup::NotRequested`] only if no answer comes in time.
     pub async fn find_host(&self, host: &str, port: u16) -> Lookup {
         // Only a name without a dot depends on the caller's namespace.
         let own = if host.contains('.') { None } else { self.identity().id() };
@@ -393,7 +393,8 @@ impl DataPlane {
         self.look_up(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
-    /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `timeout`.
+    /// Looks up a service by address, like [`find_host`](Self::find_host). A shorter `timeout` than [`ANSWER_WITHIN`] is
+    /// for a call that can do without the answer.
     pub async fn find_address(&self, address: SocketAddr, timeout: Duration) -> Lookup {
         self.look_up(timeout, |view| view.find_address(address)).await
     }
@@ -402,10 +403,24 @@ impl DataPlane {
         let found = look(&self.view());
         match (&found, &self.0.demand) {
             (Lookup::NotRequested(_), Some(demand)) => {
-                let answer = Box::pin(tokio::time::timeout(wait_max, self.subscribe_and_wait(demand, look)));
-                answer.await.unwrap_or(found)
+                let waiting = async {
+                    tokio::select! {
+                        answer = self.subscribe_and_wait(demand, look) => Some(answer),
+                        () = self.wait_until_overdue(wait_max) => None,
+                    }
+                };
+                Box::pin(waiting).await.unwrap_or(found)
             }
             _ => found,
+        }
+    }
+
+    /// Returns when a lookup should give up.
+    async fn wait_until_overdue(&self, wait_max: Duration) {
+        sleep(wait_max).await;
+        let is_starting = self.0.agent.as_ref().is_some_and(|agent| agent.state.borrow().awaits_first_update());
+        if is_starting && wait_max >= ANSWER_WITHIN {
+            sleep(STARTING_GATEWAY_WITHIN).await;
         }
     }
 

@@ -102,3 +102,22 @@ async fn a_stopping_gateway_passes_a_last_request_to_another_cluster() {
     assert_eq!(responses.matches("connection: close").count(), 1, "{responses}");
     east.wait_until_drained().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_first_call_waits_for_a_gateway_that_catches_up() {
+    let [mut east, mut west] = start(["us-east", "us-west"]).await;
+    let (_far, _near, client) = tokio::join!(
+        Workload::run(&west, "reviews", 20, Mesh::None, Offer::Exported),
+        Workload::run(&east, "details", 20, Mesh::None, Offer::Exported),
+        Client::run(&east, "productpage", 30),
+    );
+    east.sees("reviews", "us-west", 1).await;
+
+    // The gateway holds the sidecar's view back for the longest time, because an exporting cluster is down.
+    west.crash().await;
+    east.restart().await;
+    let attachments = || client.log().matches(": attached to gateway").count();
+    wait_until("the sidecar to attach again", async || attachments() > 1).await;
+    call(client.outbound(), "details").await.expect("the call waits");
+}
