@@ -22,6 +22,8 @@ use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::state_file::StateFile;
+
 /// The pause between rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a probe. Connecting within a cluster takes a millisecond; a host without power never answers.
@@ -83,6 +85,11 @@ struct Misses {
 }
 
 impl Misses {
+    /// Continues from the addresses that had failed before a restart. They stay failed until they accept a connection.
+    fn resume(failed: BTreeSet<SocketAddr>) -> Self {
+        Self { known: failed.iter().map(|address| (*address, SILENT_MAX)).collect(), accepted: failed }
+    }
+
     /// Records one round of probes to `addresses`, and returns the failed addresses.
     fn record_round(
         &mut self,
@@ -128,9 +135,10 @@ pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalH
 
 /// Runs probes and health checks until `shutdown`. Returns the catalog for the view, and the results. Each version of
 /// `catalog` is passed on only after its new checks have run; otherwise the gateway would report to its sidecars and
-/// peers that no instance is healthy.
+/// peers that no instance is healthy. `failed` has the addresses that [`save_failures`] saved in the last run.
 pub async fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
+    failed: BTreeSet<SocketAddr>,
     shutdown: CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, watch::Receiver<Arc<LocalHealth>>) {
     let (publish, health) =
@@ -140,20 +148,37 @@ pub async fn start(
     let checking = health::run_checks(catalog.clone(), publish.clone(), release);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(checking));
     let (first_round, probed) = oneshot::channel();
-    tokio::spawn(shutdown.run_until_cancelled_owned(run_probes(catalog, publish, Some(first_round))));
+    let probing = run_probes(catalog, Misses::resume(failed), publish, Some(first_round));
+    tokio::spawn(shutdown.run_until_cancelled_owned(probing));
     let _ = tokio::time::timeout(FIRST_ROUND_WITHIN, probed).await;
     // Fails only when the gateway stops.
     let _ = checked.changed().await;
     (checked, health)
 }
 
+/// Saves the failed addresses whenever they change. One round of probes cannot tell a dead host from a busy one, nor a
+/// dead application from one that listens on loopback.
+pub(crate) async fn save_failures(mut health: watch::Receiver<Arc<LocalHealth>>, file: StateFile) {
+    let mut saved = None;
+    loop {
+        let failed = health.borrow_and_update().unresponsive.clone();
+        if saved.as_ref() != Some(&failed) {
+            file.save(failed.clone()).await;
+            saved = Some(failed);
+        }
+        if health.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Probes until dropped. Drops `first_round` once the first results are published.
 async fn run_probes(
     mut catalog: watch::Receiver<Arc<LocalCatalog>>,
+    mut misses: Misses,
     publish: watch::Sender<Arc<LocalHealth>>,
     mut first_round: Option<oneshot::Sender<()>>,
 ) {
-    let mut misses = Misses::default();
     let mut addresses = BTreeMap::new();
     catalog.mark_changed();
     loop {
@@ -201,5 +226,15 @@ mod tests {
         let (mut misses, behind) = (Misses::default(), BTreeMap::from([(address, true)]));
         let mut fails = |answer| !misses.record_round(&behind, [(address, answer)]).is_empty();
         assert!(!fails(TcpProbeResult::Refused) && !fails(TcpProbeResult::Accepted) && fails(TcpProbeResult::Refused));
+    }
+
+    #[test]
+    fn an_endpoint_that_failed_before_a_restart_stays_failed_until_it_accepts() {
+        let address = SocketAddr::from(([10, 0, 0, 1], 80));
+        let behind = BTreeMap::from([(address, true)]);
+        for answer in [TcpProbeResult::Refused, TcpProbeResult::Silence, TcpProbeResult::Accepted] {
+            let failed = Misses::resume(BTreeSet::from([address])).record_round(&behind, [(address, answer)]);
+            assert_eq!(failed.is_empty(), answer == TcpProbeResult::Accepted, "{answer:?}");
+        }
     }
 }

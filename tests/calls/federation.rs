@@ -249,7 +249,7 @@ impl Federation {
         let registry = self.registry.get().expect("founded");
         let (node, _) = registry.member(&site.cluster, &gateway).expect("a member");
         let (registry, catalog) = (fixed(registry.clone()), self.catalogs[usize::from(host.0)].subscribe());
-        let (catalog, health) = probe::start(catalog, shutdown.clone()).await;
+        let (catalog, health) = probe::start(catalog, Default::default(), shutdown.clone()).await;
         let others = GATEWAYS.into_iter().filter(|other| other.0 == host.0 && *other != host);
         let siblings =
             Some(fixed(Arc::new(others.map(|other| (other.introduction().gateway, other.at(EAST_WEST))).collect())));

@@ -30,6 +30,7 @@ use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
 use crate::paths::{GatewayConnector, PathTable};
 use crate::state::Fetched;
+use crate::state_file::StateFile;
 use crate::vips::VipBinding;
 use crate::{plugins, probe, token_keys};
 
@@ -37,6 +38,8 @@ use crate::{plugins, probe, token_keys};
 const CATALOG_FILE: &str = "catalog.json";
 /// The file in the data directory with the last valid versions of invalid manifests.
 const MANIFESTS_FILE: &str = "last-valid-manifests";
+/// The file in the data directory with the addresses that fail their probes.
+const PROBES_FILE: &str = "failed-probes.json";
 
 /// Binds the east-west port. The port stays closed if the gateway advertises no address, except in a pod, where the
 /// cluster's other gateways dial it.
@@ -151,7 +154,12 @@ pub(super) async fn watch_services(
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown).await;
     let (catalog, health) = match &config.source {
-        CatalogSource::Manifests(_) => probe::start(catalog, shutdown.clone()).await,
+        CatalogSource::Manifests(_) => {
+            let file = StateFile::new(&config.data_dir, PROBES_FILE);
+            let (catalog, health) = probe::start(catalog, file.load(), shutdown.clone()).await;
+            tasks.spawn(shutdown.clone().run_until_cancelled_owned(probe::save_failures(health.clone(), file)));
+            (catalog, health)
+        }
         CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };
     Ok((source, catalog, health, Fetched { programs, token_keys, problems }))

@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(new_checks_timeout(&first, &first), NEW_CHECKS_TIMEOUT);
         assert_eq!(new_checks_timeout(&LocalCatalog::default(), &first), NEW_CHECKS_TIMEOUT);
         let (source, catalog) = watch::channel(first.clone());
-        let (mut checked, mut health) = crate::probe::start(catalog, Default::default()).await;
+        let (mut checked, mut health) = crate::probe::start(catalog, Default::default(), Default::default()).await;
         let has_passed = |health: &LocalHealth, catalog| {
             wanted_checks(catalog)
                 .keys()
@@ -322,7 +322,7 @@ mod tests {
             let services = OrdMap::unit("shop/db".parse().expect("valid"), service);
             let (_source, catalog) = watch::channel(Arc::new(LocalCatalog { services, ..LocalCatalog::default() }));
 
-            let (_, health) = crate::probe::start(catalog, Default::default()).await;
+            let (_, health) = crate::probe::start(catalog, Default::default(), Default::default()).await;
             assert_eq!(health.borrow().passed.as_ref().map(OrdMap::len), Some(usize::from(is_healthy)));
         }
     }
