@@ -54,11 +54,10 @@ use crate::peers::{
     HealthReporter, HealthService, LinkService, OtherGateways, SiblingService, TrafficService, publish_demand,
     wait_for_successor,
 };
-use crate::plugins::ProgramStore;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
 use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarSources};
-use crate::state::AdminState;
+use crate::state::{AdminState, Fetched};
 use crate::telemetry::{Exposition, TelemetryListeners};
 use crate::vips::VipListeners;
 use crate::{backups, events, ingress, own_telemetry, plugins, process};
@@ -225,7 +224,7 @@ impl RunningGateway {
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
         }
-        context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
+        context.serve_clients(vips, &mut metrics, &state.fetched).await?;
         context.serve_operators(admin, state.clone(), metrics).await?;
         context.announce();
         Ok(Self { replica, context, state, catch_up, outbound, leaving, source })
@@ -330,7 +329,10 @@ impl GatewayContext {
         }
         let proxies = ingress::FrontProxies::from_config(&self.config);
         let unusable_secrets = match self.config.ingress {
-            None => pod.serve_ingress(&self.plane, proxies, &self.tasks, &self.shutdown).await,
+            None => {
+                plugins::wait_for_ingress_programs(&self.plane, &state.fetched.problems).await;
+                pod.serve_ingress(&self.plane, proxies, &self.tasks, &self.shutdown).await
+            }
             Some(_) => watch::Sender::default().subscribe(),
         };
         let leading = pod.lead(LeaderInputs {
@@ -402,7 +404,7 @@ impl GatewayContext {
         &self,
         vips: VipListeners,
         metrics: &mut MetricsRegistry,
-        programs: ProgramStore,
+        fetched: &Fetched,
     ) -> anyhow::Result<()> {
         let dns_metrics = Arc::new(isthmus_dns::DnsMetrics::default());
         dns_metrics.register(metrics.sub_registry_with_prefix("isthmus"));
@@ -425,10 +427,12 @@ impl GatewayContext {
         let trusted = &self.config.trusted_proxies;
         self.tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.shutdown.clone()));
         self.tasks.spawn(vips.run(self.shutdown.clone()));
-        let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
+        let extending =
+            plugins::run(self.plane.clone(), fetched.programs.clone(), self.config.objects.plugin_memory.get());
         // Plug-ins run until the runtime ends, because requests still arrive after the shutdown has begun.
         tokio::spawn(extending);
         if let Some(config) = &self.config.ingress {
+            plugins::wait_for_ingress_programs(&self.plane, &fetched.problems).await;
             let proxies = ingress::FrontProxies::from_config(&self.config);
             ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
         }

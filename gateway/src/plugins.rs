@@ -31,7 +31,7 @@ use isthmus_sources::ObjectKind;
 use login::Login;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -43,8 +43,9 @@ use crate::fetch::{FetchAllowlist, FetchError, GetError, Outside};
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 /// The timeout for fetching one program.
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
-/// How long a starting gateway waits for the programs of its ingress. It serves nothing meanwhile.
+/// How long the ingress of a starting gateway waits for its programs, and how often it looks for them.
 const FIRST_PROGRAMS_WITHIN: Duration = Duration::from_secs(5);
+const FIRST_PROGRAMS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The limit on the total size of a cluster's programs. The gateway keeps them in memory for its sidecars.
 const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" };
 /// The least size in MiB that a program counts against that limit, also while its length is unknown.
@@ -79,7 +80,7 @@ pub(crate) struct ProgramSources {
 }
 
 /// Starts fetching. Returns the catalog with the SHA-256 of each fetched program filled in, and the programs.
-pub(crate) async fn resolved(
+pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: ProgramSources,
     problems: FetchProblems,
@@ -90,11 +91,29 @@ pub(crate) async fn resolved(
     let (digests, lengths) = (FetchCache::new(None), BTreeMap::new());
     let mut fetcher = PluginFetcher { catalog, places, digests, lengths, programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
-    let _ = timeout(FIRST_PROGRAMS_WITHIN, fetcher.fetch_for_ingress(&first)).await;
     let (publish, resolved) = watch::channel(fetcher.resolve(&first, &first));
     let shutdown = shutdown.clone();
     tasks.spawn(async move { shutdown.run_until_cancelled(fetcher.follow(publish)).await });
     (resolved, programs)
+}
+
+/// Waits until each program of the ingress has arrived or failed. Sidecars need no wait: they keep a running plug-in
+/// until its successor has started.
+pub(crate) async fn wait_for_ingress_programs(plane: &DataPlane, problems: &FetchProblems) {
+    let polling = async {
+        while lacks_ingress_program(&plane.view(), problems) {
+            sleep(FIRST_PROGRAMS_POLL_INTERVAL).await;
+        }
+    };
+    // After the limit, each plug-in's failure strategy applies.
+    let _ = timeout(FIRST_PROGRAMS_WITHIN, polling).await;
+}
+
+fn lacks_ingress_program(view: &View, problems: &FetchProblems) -> bool {
+    view.plugins.iter().filter(|(_, object)| is_for_ingress(object)).any(|(name, object)| {
+        let Module { url, digest } = &object.plugin.module;
+        !url.is_empty() && digest.is_none() && !problems.has(ObjectKind::WasmPlugin, name)
+    })
 }
 
 /// Runs the plug-ins of the ingress.
@@ -159,19 +178,6 @@ struct PluginFetcher {
 }
 
 impl PluginFetcher {
-    /// Fetches until each program of the ingress has arrived or failed. Sidecars need no wait: they keep a running
-    /// plug-in until its successor has started.
-    async fn fetch_for_ingress(&mut self, catalog: &LocalCatalog) {
-        let objects = catalog.plugins.iter().filter(|(_, object)| is_for_ingress(object));
-        let keys: Vec<String> = objects.map(|(name, object)| key(name, object)).collect();
-        self.follow_objects(catalog);
-        while keys.iter().any(|key| self.digests.is_pending(key)) {
-            let event = self.digests.next_event().await;
-            self.handle_event(event);
-            self.follow_objects(catalog);
-        }
-    }
-
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
@@ -394,14 +400,27 @@ mod tests {
         }
     }
 
+    fn object(url: String, selector: Selector) -> WasmPlugin {
+        let (configuration, environment, traffic) = Default::default();
+        let (module, phase) = (Module { url, digest: None }, PluginPhase::Last);
+        let plugin = Plugin { module, phase, priority: 0, configuration, environment, fails_open: false, traffic };
+        WasmPlugin { selects: vec![selector], plugin: Arc::new(plugin), pull_secret: None }
+    }
+
+    #[tokio::test]
+    async fn the_ingress_waits_for_a_program_until_its_fetch_has_failed() {
+        let name = NamespacedName::try_from("shop/login".to_owned()).expect("valid");
+        let mut view = View::clone(&crate::fixture::gateway_and_client().0.view());
+        view.plugins.insert(name.clone(), object("oci://login".to_owned(), Selector::Ingress));
+        let problems = FetchProblems::default();
+        assert!(lacks_ingress_program(&view, &problems));
+
+        problems.replace(ObjectKind::WasmPlugin, vec![(name, "refused".to_owned().into())]);
+        assert!(!lacks_ingress_program(&view, &problems));
+    }
+
     #[test]
     fn a_namespace_cannot_take_the_room_that_others_need() {
-        let object = |url: String, selector: Selector| {
-            let (configuration, environment, traffic) = Default::default();
-            let (module, phase) = (Module { url, digest: None }, PluginPhase::Last);
-            let plugin = Plugin { module, phase, priority: 0, configuration, environment, fails_open: false, traffic };
-            WasmPlugin { selects: vec![selector], plugin: Arc::new(plugin), pull_secret: None }
-        };
         let name = |name: String| NamespacedName::try_from(name).expect("valid");
         let flood = (0..100).map(|number| (name(format!("other/{number:02}")), format!("file://{number}")));
         let all = flood.chain([(name("shop/login".to_owned()), "file://login".to_owned())]);

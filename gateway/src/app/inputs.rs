@@ -152,7 +152,7 @@ pub(super) async fn watch_services(
     let (catalog, token_keys) =
         token_keys::resolved(catalog, &config.data_dir, servers.clone(), problems.clone(), tasks, shutdown).await;
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
-    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown).await;
+    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let (catalog, health) = match &config.source {
         CatalogSource::Manifests(_) => {
             let file = StateFile::new(&config.data_dir, PROBES_FILE);

@@ -61,6 +61,11 @@ impl FetchProblems {
         all.extend(problems.into_iter().map(|(name, problem)| (key(name), problem)));
     }
 
+    pub(crate) fn has(&self, kind: ObjectKind, name: &NamespacedName) -> bool {
+        let NamespacedName { namespace, name } = name.clone();
+        self.0.lock().contains_key(&ObjectKey { kind, namespace, name })
+    }
+
     pub(crate) fn all(&self) -> BTreeMap<ObjectKey, FetchProblem> {
         self.0.lock().clone()
     }
