@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use isthmus_api as api;
+use isthmus_config::CatalogSource;
 use isthmus_federation::raft::protocol::STEERING;
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::traffic::LocalityShare;
@@ -75,7 +77,7 @@ impl GatewaySnapshot {
     }
 
     /// Returns problems for DestinationRules that name a locality without a cluster, sidecars that ignore an
-    /// evacuation, and exports whose steering settings need a gateway upgrade.
+    /// evacuation, and exports whose steering settings need a gateway upgrade or have no effect.
     pub(super) fn steering_problems(&self) -> Vec<api::Problem> {
         let catalog = &self.source.catalog;
         let localities =
@@ -102,9 +104,41 @@ impl GatewaySnapshot {
                 .iter()
                 .map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))
         });
+        let is_api = matches!(self.config.source, CatalogSource::Api(_));
         unknown
             .chain(unsteered)
+            .chain(is_api.then(|| headless_claims(catalog)).into_iter().flatten())
             .chain(waiting.map(|(name, _)| api::Problem::about(format!("service {name}"), "warning", reason)))
             .collect()
+    }
+}
+
+/// Returns a warning for each headless Service of Kubernetes whose export has a share or a priority. Its clients choose
+/// a pod themselves, so they would write to a standby.
+fn headless_claims(catalog: &LocalCatalog) -> impl Iterator<Item = api::Problem> {
+    const REASON: &str = "its share or priority has no effect on Kubernetes, because the name of a headless Service \
+                          returns the pods of all clusters: export a Service with a cluster IP for these calls";
+    let claimed = catalog.services.iter().filter(|(_, local)| {
+        local.settings.as_ref().is_some_and(|settings| settings.headless && settings.claim.is_some())
+    });
+    claimed.map(|(name, _)| api::Problem::about(format!("service {name}"), "warning", REASON))
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::service::{LocalService, ServiceSettings, TrafficClaim};
+    use isthmus_model::value::map::OrdMap;
+
+    use super::*;
+
+    #[test]
+    fn priority_of_a_headless_service_is_reported() {
+        let priority = Some(TrafficClaim::Priority(2));
+        for (headless, claim, expected) in [(true, priority, 1), (true, None, 0), (false, priority, 0)] {
+            let settings = ServiceSettings { headless, claim, ..ServiceSettings::default() };
+            let service = LocalService { settings: Some(settings.into()), ..LocalService::default() };
+            let services = OrdMap::unit("shop/db".parse().expect("valid"), service);
+            assert_eq!(headless_claims(&LocalCatalog { services, ..LocalCatalog::default() }).count(), expected);
+        }
     }
 }
