@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) enum Knowledge {
     /// It waits for the registry and for the first reports.
     Incomplete,
-    /// It runs from a saved catalog, and a gateway of its cluster with a fresher one is up.
+    /// A gateway of its cluster is up, and has a fresher catalog or a newer registry.
     BehindSibling,
     /// No gateway of its cluster is known to be better informed.
     Sufficient,
@@ -68,6 +68,17 @@ impl KnownState {
         let (freshness, id) =
             self.siblings(Reach::Up).filter_map(|id| Some((self.peers.get(&id)?.catalog, id))).max()?;
         (self.view.catalog.is_saved() && freshness > self.view.catalog).then_some(id)
+    }
+
+    /// Whether a gateway that is up has reported a newer registry than that of the view.
+    fn lacks_registry_changes(&self) -> bool {
+        self.peers.values().any(|peer| peer.reach == Reach::Up && peer.registry > self.view.epoch)
+    }
+
+    /// Whether a sibling has a newer registry. Its catalog must be as fresh, or each would send sidecars to the other.
+    fn has_sibling_with_newer_registry(&self) -> bool {
+        let mut siblings = self.siblings(Reach::Up).filter_map(|id| self.peers.get(&id));
+        siblings.any(|peer| peer.registry > self.view.epoch && peer.catalog >= self.view.catalog)
     }
 
     /// Whether all siblings were tried, and each exporting cluster has a gateway that is up. With `accepts_down`, or if
@@ -112,14 +123,14 @@ impl CatchUp {
         let _ = timeout(limit, polling).await;
     }
 
-    /// Waits until the peers have answered or failed, and the copies from siblings have arrived.
+    /// Waits until the peers have answered or failed, and the state in which they are ahead has arrived.
     pub(crate) async fn wait_for_first_answers(&self) {
         let first = self.view.borrow().catalog;
         let is_done = |known: &KnownState| {
             let awaits_catalog = known.view.catalog == first && known.fresher_sibling().is_some();
             let awaits_keys =
                 !self.has_asked_for_keys.load(Ordering::Relaxed) && known.siblings(Reach::Up).next().is_some();
-            known.has_reports(true) && !awaits_catalog && !awaits_keys
+            known.has_reports(true) && !awaits_catalog && !awaits_keys && !known.lacks_registry_changes()
         };
         self.wait_until(FIRST_ANSWERS_WITHIN, is_done).await;
     }
@@ -131,14 +142,17 @@ impl CatchUp {
         tokio::join!(self.wait_for_first_answers(), informed);
         loop {
             let known = self.read();
-            let next = if known.fresher_sibling().is_some() { Knowledge::BehindSibling } else { Knowledge::Sufficient };
+            let has_caught_up = self.replica.has_caught_up();
+            let is_behind =
+                known.fresher_sibling().is_some() || (!has_caught_up && known.has_sibling_with_newer_registry());
+            let next = if is_behind { Knowledge::BehindSibling } else { Knowledge::Sufficient };
             let is_new = knowledge.send_if_modified(|last| std::mem::replace(last, next) != next);
             if is_new && next == Knowledge::BehindSibling {
                 tracing::warn!(
-                    "this gateway runs from a saved catalog, and leaves sidecars to a sibling with a fresher one"
+                    "this gateway has a saved catalog or an old registry, and leaves sidecars to a better informed sibling"
                 );
             }
-            if !known.view.catalog.is_saved() {
+            if has_caught_up && !known.view.catalog.is_saved() {
                 return;
             }
             self.changed().await;

@@ -9,6 +9,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, ServiceName};
+use crate::registry::Epoch;
 use crate::registry::node::NodeId;
 use crate::service::headless::NamedInstances;
 use crate::service::selection::{SidecarGroups, Variants};
@@ -42,6 +43,9 @@ pub struct PeerHealth {
     /// The freshness of the catalog from which it reports.
     #[serde(default)]
     pub catalog: CatalogFreshness,
+    /// The state of its registry when its last health stream began. A starting gateway compares its own with it.
+    #[serde(skip)]
+    pub registry: Epoch,
     /// Whether the gateway at the peer's address belongs to a separately founded federation.
     #[serde(default)]
     pub is_foreign: bool,

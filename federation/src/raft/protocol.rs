@@ -10,7 +10,7 @@
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
-//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness and other gateways' versions in health reports; copies of a sibling's state |
+//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness, the registry's revision and other gateways' versions in health reports; copies of a sibling's state |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`])
 //! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::health::{Activity, PeerHealth, ProtocolReport, Reach};
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::{EXPORTS_PER_CLUSTER_MAX, NODES_MAX};
+use isthmus_model::registry::{EXPORTS_PER_CLUSTER_MAX, Epoch, NODES_MAX};
 use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, NamedInstances};
 use isthmus_model::service::selection::{
     LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, VARIANTS_PER_CLUSTER_MAX,
@@ -156,11 +156,14 @@ pub fn apply_peer_update(
         (None, Some(at)) => CatalogFreshness::DisconnectedAt(UnixMillis(at)),
         (None, None) => CatalogFreshness::Current,
     };
+    let registry =
+        update.registry.map(|its| Epoch { restored_at: UnixMillis(its.restored_at), revision: its.revision });
     Ok(PeerHealth {
         reach: Reach::Up,
         heard_at: Some(heard_at),
         stale,
         catalog,
+        registry: registry.unwrap_or(known.registry),
         services,
         instances,
         variants,

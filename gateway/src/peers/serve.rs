@@ -11,12 +11,13 @@ use isthmus_federation::{Handle, caller};
 use isthmus_model::health::{ProtocolReport, ReachabilityReport};
 use isthmus_model::name::spiffe::Principal;
 use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::Epoch;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::{self, summary};
 use isthmus_wire::links::{self, WatchingGateway};
-use isthmus_wire::peer::{Filler, HealthRequest, HealthUpdate, health_server};
+use isthmus_wire::peer::{Filler, HealthRequest, HealthUpdate, RegistryEpoch, health_server};
 use isthmus_wire::quota;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -87,6 +88,11 @@ impl HealthService {
         is_voter.then(|| replica.peer_protocols().reports())
     }
 
+    fn registry_epoch(&self) -> Option<RegistryEpoch> {
+        let Epoch { restored_at, revision } = self.replica.as_ref()?.registry().borrow().epoch();
+        Some(RegistryEpoch { restored_at: restored_at.0, revision })
+    }
+
     /// Returns the next update, if the state has changed or a heartbeat `is_due`. Changes to sidecar addresses,
     /// round-trip times and the full lists for version 0.3.0 trigger no update, so that they are batched into one
     /// message.
@@ -123,6 +129,7 @@ impl HealthService {
         let protocols = self.protocol_reports().unwrap_or_default();
         let update = HealthUpdate {
             protocol_reports: health::changed_protocol_reports(&sent.protocols, &protocols),
+            registry: sent.request.is_none().then(|| self.registry_epoch()).flatten(),
             stale: report.stale,
             limits: quota::encode(&limits),
             links: changed.or_else(lists),

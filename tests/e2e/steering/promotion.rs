@@ -1,4 +1,6 @@
-//! A standby gets its first instance after the active site has died with the registry's only vote.
+//! Calls reach the right site after a cluster has died with the registry's only vote.
+
+use isthmus_tests::harness::wait_until;
 
 use crate::federation::{Cluster, port, start};
 use crate::workload::{Client, HTTP, answers_from, application, call, sidecar};
@@ -46,4 +48,39 @@ async fn a_standby_that_never_had_an_instance_takes_over_without_a_quorum() {
         );
     }
     call(caller.at(port::EGRESS), "late").await.expect_err("a new export needs the registry");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_gateway_that_missed_registry_changes_leaves_sidecars_to_its_sibling() {
+    let [mut voter] = start(["us-east"]).await;
+    let [mut other, mut outdated] = ["us-west", "eu-central"].map(|name| Cluster::new(name, ""));
+    voter.admit(&mut other, &["--cluster", "us-west", "--role", "guest"]).await;
+    voter.admit(&mut outdated, &["--cluster", "eu-central", "--role", "guest"]).await;
+    let mut sibling = Cluster::replica(&outdated, "gw-2");
+    voter.admit(&mut sibling, &["--cluster", "eu-central"]).await;
+    wait_until("the sibling to be known", async || outdated.revision().await == voter.revision().await).await;
+    let (client, _instance) =
+        tokio::join!(Client::run(&outdated, "productpage", 30), application(&other, "db", other.host(20)));
+    let attachments = |to: &Cluster| {
+        let line = format!(": attached to gateway gateway={}", to.at(port::CONTROL));
+        client.log().matches(&line).count()
+    };
+
+    // One gateway misses an export, and returns when there is no quorum.
+    outdated.crash().await;
+    export(&other, "db", &format!("instances: [{}]", other.host(20)));
+    answers_from(client.outbound(), "db", "us-west").await;
+    voter.crash().await;
+    outdated.start(None);
+    outdated.ready().await;
+
+    // The sidecar comes to it while the sibling is down, and returns afterwards.
+    let before = attachments(&outdated);
+    sibling.crash().await;
+    wait_until("the sidecar to move", async || attachments(&outdated) > before).await;
+    let before = attachments(&sibling);
+    sibling.start(None);
+    wait_until("the sidecar to return", async || attachments(&sibling) > before).await;
+    answers_from(client.outbound(), "db", "us-west").await;
 }

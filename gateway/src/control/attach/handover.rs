@@ -23,7 +23,7 @@ pub(super) struct Handover {
 }
 
 fn use_sibling() -> Status {
-    Status::unavailable("this gateway runs from a saved catalog, and another gateway of the cluster has a fresher one")
+    Status::unavailable("another gateway of the cluster has a fresher catalog or a newer registry than this one")
 }
 
 impl Handover {
