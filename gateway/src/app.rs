@@ -8,6 +8,7 @@ mod history;
 mod inputs;
 mod path_discovery;
 mod peer_tasks;
+mod stop;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use inputs::{
 use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::own_identity::OwnIdentity;
-use isthmus_federation::{Handle, LocalReplica, NotHandedOver, publish, serve};
+use isthmus_federation::{Handle, LocalReplica, publish, serve};
 use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
@@ -47,12 +48,11 @@ use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
 use crate::catch_up::{CatchUp, Knowledge};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, EastWestTargets};
-use crate::kube::{self, InPod, LeaderInputs};
+use crate::kube::{InPod, LeaderInputs};
 use crate::live::Live;
 use crate::paths::{DialBackReceiver, GatewayConnector, Outbound, PathTable, Relay, RelayService};
 use crate::peers::{
     HealthReporter, HealthService, LinkService, OtherGateways, SiblingService, TrafficService, publish_demand,
-    wait_for_successor,
 };
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
@@ -89,7 +89,6 @@ async fn serve_membership(
 ) -> anyhow::Result<ControlFlow<()>> {
     isthmus_proxy::net::accept::raise_file_limit();
     isthmus_proxy::net::copy::keep_freed_memory();
-    let in_pod = pod.is_some();
     let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
     let tasks = TaskTracker::new();
     tasks.spawn(process::cancel_on_signal(stop.clone()));
@@ -106,16 +105,7 @@ async fn serve_membership(
         return Ok(if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) });
     }
     tracing::info!("stopping");
-    let leave_at = tokio::time::Instant::now() + kube::LEAVE_AFTER;
-    gateway.hand_over().await;
-    if in_pod {
-        gateway.context.plane.announce_shutdown();
-        tokio::time::sleep_until(leave_at).await;
-    } else {
-        wait_for_successor(&gateway.catch_up, &gateway.context.paths).await;
-    }
-    gateway.outbound.withdraw_address().await;
-    shutdown.cancel();
+    gateway.leave().await;
     gateway.finish().await;
     Ok(ControlFlow::Break(()))
 }
@@ -144,6 +134,9 @@ struct GatewayContext {
     knowledge: watch::Sender<Knowledge>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
+    /// The listeners for clients without a sidecar, and the token that drains them at the shutdown or before it.
+    client_tasks: TaskTracker,
+    close_client_ports: CancellationToken,
 }
 
 impl RunningGateway {
@@ -180,12 +173,10 @@ impl RunningGateway {
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 
-        let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
+        let (plane, mut metrics) = data_plane(&config, view, identity, &shutdown);
         let bindings = vip_bindings(&config, &catalog, &shutdown)?;
         let vips = VipListeners::new(plane.clone(), bindings, config.trusted_proxies.clone());
-        let sources = SidecarSources::default();
-        let knowledge = watch::Sender::new(Knowledge::Incomplete);
-        let context = GatewayContext { config, view, plane, quotas, paths, sources, knowledge, tasks, shutdown };
+        let context = GatewayContext::new(config, plane, quotas, paths, tasks, shutdown);
         let bound = [east_west.local_addr(), control.local_addr()];
         let PathComponents { relay, dialed, outbound } =
             context.start_path_discovery((&member, &handle), &peers, connector, bound, pod.as_ref())?;
@@ -229,35 +220,32 @@ impl RunningGateway {
         context.announce();
         Ok(Self { replica, context, state, catch_up, outbound, leaving, source })
     }
-
-    /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.
-    async fn hand_over(&self) {
-        self.leaving.cancel();
-        match self.replica.handle().hand_over().await {
-            Ok(successor) => tracing::info!(successor, "another gateway leads the registry now"),
-            Err(NotHandedOver::DoesNotLead) => {}
-            Err(error) => tracing::info!(%error, "the registry has no leader until the others have elected one"),
-        }
-        if self.replica.handle().hand_over_vote().await {
-            tracing::info!("handed this gateway's Raft vote over to another gateway");
-        }
-    }
-
-    /// Waits for shutdown, then drains open requests.
-    async fn finish(self) {
-        let GatewayContext { config, plane, tasks, shutdown, .. } = self.context;
-        shutdown.cancelled().await;
-        self.source.save().await;
-        tasks.close();
-        if tokio::time::timeout(config.drain, tasks.wait()).await.is_err() {
-            tracing::info!("requests that are still open are dropped");
-        }
-        self.replica.stop().await;
-        plane.telemetry().finish();
-    }
 }
 
 impl GatewayContext {
+    fn new(
+        config: Arc<GatewayConfig>,
+        plane: DataPlane,
+        quotas: Quotas,
+        paths: PathTable,
+        tasks: TaskTracker,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self {
+            config,
+            view: plane.watch_view(),
+            plane,
+            quotas,
+            paths,
+            sources: SidecarSources::default(),
+            knowledge: watch::Sender::new(Knowledge::Incomplete),
+            tasks,
+            client_tasks: TaskTracker::new(),
+            close_client_ports: shutdown.child_token(),
+            shutdown,
+        }
+    }
+
     /// Runs `task` until shutdown.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(task));
@@ -425,8 +413,8 @@ impl GatewayContext {
         let bind = async || BoundListener::bind(self.config.listen.egress, self.plane.clone(), role.clone());
         let egress = retry_while_in_use(bind).await?;
         let trusted = &self.config.trusted_proxies;
-        self.tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.shutdown.clone()));
-        self.tasks.spawn(vips.run(self.shutdown.clone()));
+        self.client_tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.close_client_ports.clone()));
+        self.client_tasks.spawn(vips.run(self.close_client_ports.clone()));
         let extending =
             plugins::run(self.plane.clone(), fetched.programs.clone(), self.config.objects.plugin_memory.get());
         // Plug-ins run until the runtime ends, because requests still arrive after the shutdown has begun.
@@ -434,7 +422,7 @@ impl GatewayContext {
         if let Some(config) = &self.config.ingress {
             plugins::wait_for_ingress_programs(&self.plane, &fetched.problems).await;
             let proxies = ingress::FrontProxies::from_config(&self.config);
-            ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
+            ingress::start(config, proxies, &self.plane, &self.client_tasks, &self.close_client_ports).await?;
         }
         Ok(())
     }

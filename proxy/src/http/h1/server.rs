@@ -34,7 +34,7 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 /// How long an idle connection of a draining listener waits for one more request, whose response announces the close.
 /// An unannounced close can cross a request, which few clients repeat. It is short because it delays the exit, and
 /// because a stopping gateway's view no longer changes.
-const LAST_REQUEST_WITHIN: Duration = Duration::from_secs(3);
+pub const LAST_REQUEST_WITHIN: Duration = Duration::from_secs(3);
 
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("keep-alive");
