@@ -393,8 +393,8 @@ impl DataPlane {
         self.look_up(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
-    /// Looks up a service by address, like [`find_host`](Self::find_host). A shorter `timeout` than [`ANSWER_WITHIN`] is
-    /// for a call that can do without the answer.
+    /// Looks up a service by address, like [`find_host`](Self::find_host). A `timeout` below [`ANSWER_WITHIN`] is for a
+    /// call that can do without the answer.
     pub async fn find_address(&self, address: SocketAddr, timeout: Duration) -> Lookup {
         self.look_up(timeout, |view| view.find_address(address)).await
     }

@@ -105,14 +105,11 @@ const DEAD_AFTER: Duration = Duration::from_secs(2);
 
 /// The evidence that an upstream fails new calls, since its last success. A crashed gateway or a restarted application
 /// breaks all open calls at once, which says nothing about the next one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ErrorEvidence {
-    #[default]
-    None,
-    /// Calls broke, but all had begun before the first one did, at this time.
-    BrokeAt(Instant),
-    /// The application answered with an error, or a later call broke too.
-    FailsNewCalls,
+#[derive(Clone, Copy, Debug)]
+struct ErrorEvidence {
+    first_error_at: Instant,
+    /// Whether the application has answered with an error, or a call that began after the first error has broken too.
+    fails_new_calls: bool,
 }
 
 /// One upstream of one service, shared by all requests to it.
@@ -128,7 +125,7 @@ pub(super) struct UpstreamState {
     /// The time of the upstream's last successful call, and the number of failed or declined calls since.
     last_success_micros: AtomicU64,
     consecutive_errors: AtomicU64,
-    evidence: Mutex<ErrorEvidence>,
+    evidence: Mutex<Option<ErrorEvidence>>,
     /// Whether `record` has failures. If not, its lock is not taken.
     has_failures: AtomicBool,
     record: Mutex<OutlierRecord>,
@@ -195,30 +192,27 @@ impl UpstreamState {
         let in_row = self.consecutive_errors.load(Ordering::Relaxed);
         self.consecutive_errors.store(if is_served { 0 } else { in_row + 1 }, Ordering::Relaxed);
         if is_served && in_row > 0 {
-            *self.evidence.lock() = ErrorEvidence::None;
+            *self.evidence.lock() = None;
         }
         let at = if is_served { &self.last_success_micros } else { &self.last_error_micros };
         at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
     }
 
-    /// Records an error of the application.
-    pub(super) fn record_error_response(&self) {
-        *self.evidence.lock() = ErrorEvidence::FailsNewCalls;
+    /// Records an error response of the application, or else a reset or a timeout, of a call that began at `began`.
+    pub(super) fn record_error(&self, is_response: bool, began: Instant, now: Instant) {
+        let mut evidence = self.evidence.lock();
+        let evidence = evidence.get_or_insert(ErrorEvidence { first_error_at: now, fails_new_calls: false });
+        evidence.fails_new_calls |= is_response || began > evidence.first_error_at;
     }
 
-    /// Records a reset or a timeout of a call that began at `began`.
-    pub(super) fn record_reset(&self, began: Instant, now: Instant) {
-        let mut evidence = self.evidence.lock();
-        *evidence = match *evidence {
-            ErrorEvidence::None => ErrorEvidence::BrokeAt(now),
-            ErrorEvidence::BrokeAt(first) if began > first => ErrorEvidence::FailsNewCalls,
-            known => known,
-        };
+    /// Records that a stream has worked since `began`, which outdates earlier errors.
+    pub(super) fn record_long_stream(&self, began: Instant) {
+        self.evidence.lock().take_if(|evidence| evidence.first_error_at < began);
     }
 
     /// Whether the errors since the last success are more than one break of the open calls.
     pub(super) fn fails_new_calls(&self) -> bool {
-        *self.evidence.lock() == ErrorEvidence::FailsNewCalls
+        self.evidence.lock().is_some_and(|evidence| evidence.fails_new_calls)
     }
 
     /// Whether the upstream failed or declined its last `calls` calls, and has had no success for [`DEAD_AFTER`].

@@ -287,16 +287,14 @@ impl Pick {
     /// Records whether the failure shows that new calls fail. The break of a stream does not.
     fn record_standby_evidence(&self, failure: FailureKind, now: Instant) {
         let target = self.target();
-        if target.fails_new_calls() {
-            return;
+        let is_reset = failure == FailureKind::Reset;
+        if is_reset && self.has_response && self.time_waited(now).as_secs_f64() > STREAM_SECS_MIN {
+            return target.record_long_stream(self.waiting_since);
         }
-        if failure != FailureKind::Reset {
-            target.record_error_response();
-        } else if !self.has_response || self.time_waited(now).as_secs_f64() <= STREAM_SECS_MIN {
-            target.record_reset(self.waiting_since, now);
-        }
+        let was_proven = target.fails_new_calls();
+        target.record_error(!is_reset, self.waiting_since, now);
         // The decision for a standby is cached, and a failure during an ejection does not renew it otherwise.
-        if target.fails_new_calls() && !target.is_usable(now) {
+        if !was_proven && target.fails_new_calls() && !target.is_usable(now) {
             self.traffic.generation.fetch_add(1, Ordering::AcqRel);
         }
     }

@@ -77,9 +77,10 @@ async fn one_break_of_the_open_calls_opens_no_standby_but_that_of_later_calls_do
 }
 
 #[tokio::test(start_paused = true)]
-async fn breaks_of_long_streams_do_not_add_up() {
+async fn breaks_of_long_streams_add_up_neither_with_each_other_nor_with_an_old_error() {
     for outliers in outlier_rules() {
         let caller = Caller::new(remote(1, 1), outliers);
+        caller.begin_call().record_failure(FailureKind::GatewayError, Instant::now());
         for _ in 0..3 {
             caller.fail_together(FailureKind::Reset, true, Duration::from_secs(60)).await;
             assert!(!caller.is_standby_open());
