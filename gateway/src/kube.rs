@@ -130,7 +130,7 @@ impl InPod {
         }
         let file = StateFile::new(&config.data_dir, siblings::FILE);
         let (addresses, siblings) = watch::channel(Arc::new(file.load()));
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(siblings::save_changes(siblings.clone(), file)));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(file.save_changes(siblings.clone())));
         let (ready, ready_siblings) = watch::channel(Arc::default());
         let port = config.listen.east_west.port();
         let following = siblings::follow(client.clone(), pod.name.clone(), port, addresses, ready);

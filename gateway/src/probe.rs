@@ -22,8 +22,6 @@ use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::state_file::StateFile;
-
 /// The pause between rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a probe. Connecting within a cluster takes a millisecond; a host without power never answers.
@@ -75,6 +73,10 @@ async fn probe(address: SocketAddr) -> (SocketAddr, TcpProbeResult) {
     (address, answer)
 }
 
+/// The addresses that fail their probes, each with whether it has ever accepted a connection. A gateway keeps them over
+/// a restart: one round cannot tell a dead host from a busy one, nor a dead application from one on loopback.
+pub type FailedProbes = BTreeMap<SocketAddr, bool>;
+
 /// The number of consecutive probes that each address has not answered.
 #[derive(Default)]
 struct Misses {
@@ -85,9 +87,17 @@ struct Misses {
 }
 
 impl Misses {
-    /// Continues from the addresses that had failed before a restart. They stay failed until they accept a connection.
-    fn resume(failed: BTreeSet<SocketAddr>) -> Self {
-        Self { known: failed.iter().map(|address| (*address, SILENT_MAX)).collect(), accepted: failed }
+    /// Continues from the failures before a restart.
+    fn resume(failed: &FailedProbes) -> Self {
+        Self {
+            known: failed.keys().map(|address| (*address, SILENT_MAX)).collect(),
+            accepted: failed.iter().filter(|(_, has_accepted)| **has_accepted).map(|(address, _)| *address).collect(),
+        }
+    }
+
+    fn failures(&self) -> FailedProbes {
+        let failed = self.known.iter().filter(|(_, misses)| **misses == SILENT_MAX);
+        failed.map(|(address, _)| (*address, self.accepted.contains(address))).collect()
     }
 
     /// Records one round of probes to `addresses`, and returns the failed addresses.
@@ -109,7 +119,7 @@ impl Misses {
             }
         }
         self.known = missed;
-        self.known.iter().filter(|(_, misses)| **misses == SILENT_MAX).map(|(address, _)| *address).collect()
+        self.failures().into_keys().collect()
     }
 }
 
@@ -135,10 +145,10 @@ pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalH
 
 /// Runs probes and health checks until `shutdown`. Returns the catalog for the view, and the results. Each version of
 /// `catalog` is passed on only after its new checks have run; otherwise the gateway would report to its sidecars and
-/// peers that no instance is healthy. `failed` has the addresses that [`save_failures`] saved in the last run.
+/// peers that no instance is healthy. `failed` begins with the failures of the last run, and gets each change.
 pub async fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    failed: BTreeSet<SocketAddr>,
+    failed: watch::Sender<FailedProbes>,
     shutdown: CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, watch::Receiver<Arc<LocalHealth>>) {
     let (publish, health) =
@@ -148,7 +158,7 @@ pub async fn start(
     let checking = health::run_checks(catalog.clone(), publish.clone(), release);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(checking));
     let (first_round, probed) = oneshot::channel();
-    let probing = run_probes(catalog, Misses::resume(failed), publish, Some(first_round));
+    let probing = run_probes(catalog, failed, publish, Some(first_round));
     tokio::spawn(shutdown.run_until_cancelled_owned(probing));
     let _ = tokio::time::timeout(FIRST_ROUND_WITHIN, probed).await;
     // Fails only when the gateway stops.
@@ -156,29 +166,14 @@ pub async fn start(
     (checked, health)
 }
 
-/// Saves the failed addresses whenever they change. One round of probes cannot tell a dead host from a busy one, nor a
-/// dead application from one that listens on loopback.
-pub(crate) async fn save_failures(mut health: watch::Receiver<Arc<LocalHealth>>, file: StateFile) {
-    let mut saved = None;
-    loop {
-        let failed = health.borrow_and_update().unresponsive.clone();
-        if saved.as_ref() != Some(&failed) {
-            file.save(failed.clone()).await;
-            saved = Some(failed);
-        }
-        if health.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
 /// Probes until dropped. Drops `first_round` once the first results are published.
 async fn run_probes(
     mut catalog: watch::Receiver<Arc<LocalCatalog>>,
-    mut misses: Misses,
+    failed: watch::Sender<FailedProbes>,
     publish: watch::Sender<Arc<LocalHealth>>,
     mut first_round: Option<oneshot::Sender<()>>,
 ) {
+    let mut misses = Misses::resume(&failed.borrow());
     let mut addresses = BTreeMap::new();
     catalog.mark_changed();
     loop {
@@ -189,6 +184,10 @@ async fn run_probes(
         let probes = futures_util::stream::iter(addresses.keys().copied()).map(probe).buffer_unordered(AT_ONCE);
         let answers: Vec<_> = probes.collect().await;
         let found = misses.record_round(&addresses, answers);
+        let failures = misses.failures();
+        if *failed.borrow() != failures {
+            failed.send_replace(failures);
+        }
         publish.send_if_modified(|known| {
             let is_news = known.unresponsive != found;
             if is_news {
@@ -229,12 +228,23 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_failed_before_a_restart_stays_failed_until_it_accepts() {
+    fn a_restart_changes_no_verdict_on_a_failed_endpoint() {
+        use TcpProbeResult::{Accepted, Refused, Silence};
+
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
         let behind = BTreeMap::from([(address, true)]);
-        for answer in [TcpProbeResult::Refused, TcpProbeResult::Silence, TcpProbeResult::Accepted] {
-            let failed = Misses::resume(BTreeSet::from([address])).record_round(&behind, [(address, answer)]);
-            assert_eq!(failed.is_empty(), answer == TcpProbeResult::Accepted, "{answer:?}");
+        for (first, after_restart, is_failed, case) in [
+            (Accepted, Silence, true, "a dead host"),
+            (Accepted, Refused, true, "a dead application"),
+            (Accepted, Accepted, false, "recovery"),
+            (Refused, Refused, false, "the return of an application on loopback"),
+        ] {
+            let mut before = Misses::default();
+            for answer in [first].into_iter().chain([Silence; SILENT_MAX as usize]) {
+                before.record_round(&behind, [(address, answer)]);
+            }
+            let failed = Misses::resume(&before.failures()).record_round(&behind, [(address, after_restart)]);
+            assert_eq!(failed.contains(&address), is_failed, "{case}");
         }
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use isthmus_federation::data_dir::DataDir;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 /// One such file. Failures are logged.
@@ -32,6 +33,14 @@ impl StateFile {
         let Self { directory, path } = self.clone();
         if let Ok(Err(error)) = spawn_blocking(move || DataDir::open(&directory)?.write_json(&path, &state)).await {
             tracing::warn!(%error, "cannot save a file for the next start");
+        }
+    }
+
+    /// Saves each value that `changes` has not seen, until its sender ends.
+    pub(crate) async fn save_changes<T: Clone + Serialize + Send + 'static>(self, mut changes: watch::Receiver<T>) {
+        while changes.changed().await.is_ok() {
+            let latest = changes.borrow_and_update().clone();
+            self.save(latest).await;
         }
     }
 }

@@ -156,9 +156,9 @@ pub(super) async fn watch_services(
     let (catalog, health) = match &config.source {
         CatalogSource::Manifests(_) => {
             let file = StateFile::new(&config.data_dir, PROBES_FILE);
-            let (catalog, health) = probe::start(catalog, file.load(), shutdown.clone()).await;
-            tasks.spawn(shutdown.clone().run_until_cancelled_owned(probe::save_failures(health.clone(), file)));
-            (catalog, health)
+            let failed = watch::Sender::new(file.load());
+            tasks.spawn(shutdown.clone().run_until_cancelled_owned(file.save_changes(failed.subscribe())));
+            probe::start(catalog, failed, shutdown.clone()).await
         }
         CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };

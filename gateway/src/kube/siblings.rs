@@ -22,7 +22,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::paths::publish_if_changed;
-use crate::state_file::StateFile;
 
 /// The file with the siblings' addresses, by which a gateway finds them if it starts without the API server.
 pub(super) const FILE: &str = "siblings.json";
@@ -75,14 +74,6 @@ pub(super) async fn follow(
         publish_if_changed(&addresses, next);
         let next = known.values().filter(|(_, is_ready)| *is_ready).map(|(address, _)| *address).collect();
         publish_if_changed(&ready, next);
-    }
-}
-
-/// Saves the siblings' addresses whenever they change.
-pub(super) async fn save_changes(mut addresses: watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>, file: StateFile) {
-    while addresses.changed().await.is_ok() {
-        let current = addresses.borrow_and_update().clone();
-        file.save(current).await;
     }
 }
 

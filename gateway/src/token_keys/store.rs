@@ -61,11 +61,6 @@ impl TokenKeys {
     pub(super) fn save_changes(&self, file: StateFile) -> impl Future<Output = ()> + use<> {
         let mut changes = self.subscribe();
         changes.mark_changed();
-        async move {
-            while changes.changed().await.is_ok() {
-                let all = changes.borrow_and_update().clone();
-                file.save(all).await;
-            }
-        }
+        file.save_changes(changes)
     }
 }
