@@ -173,7 +173,8 @@ async fn run_probes(
     publish: watch::Sender<Arc<LocalHealth>>,
     mut first_round: Option<oneshot::Sender<()>>,
 ) {
-    let mut misses = Misses::resume(&failed.borrow());
+    let before_restart = failed.borrow().clone();
+    let mut misses = Misses::resume(&before_restart);
     let mut addresses = BTreeMap::new();
     catalog.mark_changed();
     loop {
