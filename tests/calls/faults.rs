@@ -22,7 +22,7 @@ pub(super) async fn run(world: &Arc<World>) {
     let series = async |_| loop {
         sleep(Duration::from_millis(world.network.random_below(4_000) as u64)).await;
         let Some(left) = FAULTS_UNTIL.checked_sub(world.now()) else { return };
-        let fault_secs = Duration::from_millis(world.one_of(&FAULT_DURATIONS_MS)).min(left);
+        let fault_secs = Duration::from_millis(world.network.one_of(&FAULT_DURATIONS_MS)).min(left);
         match world.network.random_below(10) {
             0..4 => world.break_link(fault_secs).await,
             4..7 => world.break_process(fault_secs).await,
@@ -34,22 +34,18 @@ pub(super) async fn run(world: &Arc<World>) {
 }
 
 impl World {
-    fn one_of<T: Copy>(&self, all: &[T]) -> T {
-        all[self.network.random_below(all.len())]
-    }
-
     fn record(&self, host: Host, fault_secs: Duration, what: String) {
         self.ledger().faults.push(Fault { host, during: self.now()..self.now() + fault_secs, what });
     }
 
     /// Breaks the links of a gateway to the other clusters, or those of a sidecar's machine to all hosts.
     async fn break_link(&self, fault_secs: Duration) {
-        let host = self.one_of(&[&GATEWAYS[1..3], &GATEWAYS[..], &self.meshed].concat());
+        let host = self.network.one_of(&[&GATEWAYS[1..3], &GATEWAYS[..], &self.meshed].concat());
         let others = || {
             GATEWAYS.into_iter().chain([WRITERS, READER]).filter(|other| other.0 != host.0 || MACHINES.contains(&host))
         };
         let (inwards, outwards) =
-            self.one_of(&[(true, true), (true, false), (true, false), (false, true), (false, false)]);
+            self.network.one_of(&[(true, true), (true, false), (true, false), (false, true), (false, false)]);
         let (drops, resets) =
             (self.network.random_below(2) == 0, self.network.random_below(3) == 0 || !(inwards || outwards));
         let outage = Outage { until: Instant::now() + fault_secs, drops };
@@ -71,9 +67,9 @@ impl World {
     /// Freezes or restarts a gateway or a sidecar, or restarts an application.
     async fn break_process(self: &Arc<Self>, fault_secs: Duration) {
         let (program, host) = match self.network.random_below(6) {
-            0..3 => (Program::Gateway, self.one_of(&GATEWAYS)),
-            3..5 => (Program::Sidecar, self.one_of(&[&[WRITERS][..], &self.meshed].concat())),
-            _ => (Program::Application, self.one_of(&MACHINES)),
+            0..3 => (Program::Gateway, self.network.one_of(&GATEWAYS)),
+            3..5 => (Program::Sidecar, self.network.one_of(&[&[WRITERS][..], &self.meshed].concat())),
+            _ => (Program::Application, self.network.one_of(&MACHINES)),
         };
         let pid = self.running().pids[&(program, host)];
         let is_stopping = self.running().gateways.get(&host).is_some_and(|(_, shutdown)| shutdown.is_cancelled());
@@ -101,8 +97,8 @@ impl World {
     }
 
     async fn break_application(&self, fault_secs: Duration) {
-        let host = self.one_of(&MACHINES);
-        let (mood, what) = self.one_of(&[
+        let host = self.network.one_of(&MACHINES);
+        let (mood, what) = self.network.one_of(&[
             (ApplicationFault::Hangs(Instant::now() + fault_secs), "hangs"),
             (ApplicationFault::Closes, "closes connections"),
         ]);
@@ -122,7 +118,7 @@ impl World {
             roles.members.dedup();
             self.set_roles(roles);
         };
-        let host = self.one_of(&MACHINES[1..]);
+        let host = self.network.one_of(&MACHINES[1..]);
         match self.network.random_below(3) {
             0 => {
                 change(&|roles| roles.primary = None);

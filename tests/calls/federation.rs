@@ -5,44 +5,33 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::dial::Dialer;
-use isthmus_federation::route::Connect;
-use isthmus_federation::{publish, serve};
 use isthmus_identity::{BearerToken, ClusterAuthority, LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::fixture;
-use isthmus_model::health::WatchTerms;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::node::{Introduction, NodeId};
-use isthmus_model::rules::telemetry::{LogFilter, PerSide, TelemetrySettings};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
+use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, ListenerRole, OutboundPolicy, Workload};
-use isthmus_proxy::net::preface::LoadBalancers;
-use isthmus_proxy::net::socket::connect_with;
-use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_settings::sidecar::{INBOUND_PORT, OUTBOUND_PORT};
-use isthmus_wire::peer::health_server::HealthServer;
-use isthmus_wire::peer::link_server::LinkServer;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{mpsc, watch};
+use tempfile::TempDir;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tonic::service::Routes;
 
 use super::applications::ApplicationFault;
+use super::gateway::{self, Gateway, Member};
 use super::network::{Network, Pid};
-use crate::east_west::{EastWestListener, EastWestTargets};
+use super::world::{READER, WRITERS};
 use crate::live::{ComparisonPool, ReporterId};
-use crate::paths::{DialBackReceiver, HealthSource, PathTable, Relay};
-use crate::peers::{self, HealthService, LinkService, PeerWatcher};
 use crate::probe;
-use crate::quotas::Quotas;
 
 pub(super) const EAST_WEST: u16 = 15_443;
 /// The time that a view may take from a gateway to a sidecar.
@@ -54,6 +43,8 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 pub(super) struct Host(pub(super) u8, pub(super) u8);
 
 pub(super) const GATEWAYS: [Host; 4] = [Host(0, 1), Host(1, 1), Host(1, 2), Host(2, 1)];
+/// The first gateway of each cluster votes.
+const VOTERS: [NodeId; 3] = [1, 2, 4];
 /// The lowest host number that runs clients. Applications run on lower numbers.
 pub(super) const FIRST_CLIENT: u8 = 31;
 /// The load balancer that the gateways of `c1` have in some runs.
@@ -94,6 +85,8 @@ pub(super) struct Running {
     pub(super) pids: BTreeMap<(Program, Host), Pid>,
     pub(super) application_faults: BTreeMap<Host, ApplicationFault>,
     pub(super) planes: BTreeMap<Host, DataPlane>,
+    /// The gateways' data directories, which outlast a restart.
+    directories: BTreeMap<Host, TempDir>,
     /// Each gateway's view, and the token that asks it to stop.
     pub(super) gateways: BTreeMap<Host, (watch::Receiver<Arc<View>>, CancellationToken)>,
 }
@@ -112,38 +105,6 @@ pub(super) fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
     let (sender, receiver) = watch::channel(value);
     tokio::spawn(async move { sender.closed().await });
     receiver
-}
-
-/// Returns a direct health stream as the source for every other gateway, as if all clusters were being called
-/// constantly.
-fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<NodeId, HealthSource> {
-    let others = registry
-        .members()
-        .filter(|(id, _)| **id != own)
-        .inspect(|(_, node)| dialer.link(&(*node).into()).set_urgent(true));
-    others.map(|(id, _)| (*id, HealthSource::Stream(WatchTerms { is_fast: true, ..WatchTerms::default() }))).collect()
-}
-
-/// Returns a gateway's gRPC routes for the health and link services.
-pub(super) fn health_routes(
-    plane: &DataPlane,
-    quotas: Quotas,
-    paths: PathTable,
-    shutdown: CancellationToken,
-) -> Routes {
-    let (view, identity, watchers) = (plane.watch_view(), plane.identity().clone(), paths.watchers().clone());
-    let report =
-        peers::HealthReporter { view, identity, quotas: quotas.clone(), live: Default::default(), watchers }.start();
-    let health = HealthService {
-        replica: None,
-        cluster: plane.view().site.cluster.clone(),
-        report,
-        quotas,
-        paths,
-        sources: Default::default(),
-        shutdown,
-    };
-    Routes::new(HealthServer::new(health)).add_service(LinkServer::new(LinkService::default()))
 }
 
 impl Federation {
@@ -209,14 +170,8 @@ impl Federation {
     }
 
     fn data_plane(&self, host: Host, view: watch::Receiver<Arc<View>>, identity: LiveIdentity) -> DataPlane {
-        let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let plane = DataPlane::new(view, None, identity, metrics);
+        let plane = gateway::data_plane(view, identity);
         self.running().planes.insert(host, plane.clone());
-        // Disable the access log: it bypasses the test harness's output capture, and would bury the result.
-        plane.telemetry().set_settings(Arc::new(TelemetrySettings {
-            logged: PerSide::both(LogFilter::Off),
-            ..TelemetrySettings::default()
-        }));
         let reporter = ReporterId { address: Some(host.ip()), ..ReporterId::default() };
         tokio::spawn(self.pools[usize::from(host.0)].clone().run_exchanges(reporter, plane.clone()));
         plane
@@ -242,71 +197,34 @@ impl Federation {
         identity
     }
 
-    /// Starts the parts of a gateway in the order of `app.rs`.
+    /// Starts the parts of a gateway in the order of `app.rs`. All clusters count as being called all the time.
     async fn gateway(self: Arc<Self>, host: Host, shutdown: CancellationToken) {
-        let (site, gateway, identity) = (Arc::new(host.site()), host.introduction().gateway, self.identity(host));
-        let listener = EastWestListener::bind(host.at(EAST_WEST), LoadBalancers::new(&[], "")).expect("bound");
+        let Introduction { cluster, gateway, locality, .. } = host.introduction();
+        let config = gateway::config(&cluster, host.ip(), &format!("locality: {locality}\ngateway: {gateway}"));
         let registry = self.registry.get().expect("founded");
-        let (node, _) = registry.member(&site.cluster, &gateway).expect("a member");
-        let (registry, catalog) = (fixed(registry.clone()), self.catalogs[usize::from(host.0)].subscribe());
-        let (catalog, health) = probe::start(catalog, Default::default(), shutdown.clone()).await;
+        let clusters = registry.members().map(|(_, node)| node.cluster.clone()).collect();
         let others = GATEWAYS.into_iter().filter(|other| other.0 == host.0 && *other != host);
-        let siblings =
-            Some(fixed(Arc::new(others.map(|other| (other.introduction().gateway, other.at(EAST_WEST))).collect())));
-        let connect = Connect::from_fn(|to, segments| connect_with(to.address().expect("no name"), segments));
-        let connect = connect.with_resolver(async |_| Ok(Vec::new()));
-        let dialer = Dialer::new(site.federation.clone(), identity.clone(), connect)
-            .with_siblings(site.cluster.clone(), siblings.clone());
-        let status = fixed(Default::default());
-        let quotas = Quotas::new(status.clone());
-        let ((table, peers), targets, cluster) =
-            (watch::channel(Arc::default()), fixed(Arc::default()), site.cluster.clone());
-        let members = registry.borrow().clone();
-        let sources = watch_closely(&members, node, &dialer);
-        let watcher = PeerWatcher {
-            own: node,
-            cluster,
-            registry: registry.clone(),
-            dialer,
-            peer_protocols: Default::default(),
-            quotas: quotas.clone(),
-            table,
+        let siblings = others.map(|other| (other.introduction().gateway, other.at(EAST_WEST))).collect();
+        let data = self.running().directories.entry(host).or_insert_with(gateway::directory).path().to_owned();
+        let identity = self.identity(host);
+        let member = Member {
+            config,
+            data,
+            identity: identity.clone(),
+            registry: fixed(registry.clone()),
+            voters: VOTERS.to_vec(),
+            siblings: Some(fixed(Arc::new(siblings))),
         };
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(fixed(Arc::new(sources)))));
-        let (vip_range, ingress, pod_networks, has_flat_network, forwarders) = Default::default();
-        let inputs = publish::ViewInputs {
-            site,
-            vip_range,
-            ingress,
-            pod_networks,
-            has_flat_network,
-            has_brownout_failover: true,
-            has_portable_affinity: fixed(true),
-            health_path: None,
-            forwarders,
-            registry,
-            catalog,
-            peers,
-            targets,
-            health,
-            history: Default::default(),
-            status,
-        };
-        let view = publish::start(inputs, shutdown.clone());
-        self.running().gateways.insert(host, (view.clone(), shutdown.clone()));
-        let plane = self.data_plane(host, view, identity);
-        let forward_proxy = BoundListener::bind(
-            host.at(OUTBOUND_PORT),
-            plane.clone(),
-            ListenerRole::ForwardProxy { sources: Arc::default() },
-        );
-        tokio::spawn(forward_proxy.expect("bound").serve(shutdown.clone()));
-        let routes = health_routes(&plane, quotas, PathTable::default(), shutdown.clone());
-        let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
-        let relay = Relay::new(false, fixed(Default::default()), fixed(Default::default()), plane.metrics());
-        let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server: mpsc::channel(1).0, relay };
-        let dialed = DialBackReceiver { connections: mpsc::channel(1).1, relay_stopped: fixed(()) };
-        listener.serve(plane, targets, dialed, shutdown).await;
+
+        let catalog = self.catalogs[usize::from(host.0)].subscribe();
+        let (catalog, health) = probe::start(catalog, Default::default(), shutdown.clone()).await;
+        let gateway = Gateway::start(member, shutdown.clone());
+        gateway.paths.set_demand(WatchDemand { clusters, uses_limits: false });
+        let view = gateway.publish_view(catalog, health);
+        self.running().gateways.insert(host, (view.clone(), shutdown));
+
+        let _sidecars = [WRITERS, READER].map(|client| gateway.sources.register(client.ip()));
+        gateway.serve(self.data_plane(host, view, identity)).await;
     }
 
     /// Waits for a running gateway in the cluster of `host`, and returns its view. Different sidecars prefer different

@@ -2,45 +2,24 @@
 //! path discovery and relays. The registry is static, so Raft heartbeats are not counted here;
 //! `tests/simulation/learners.rs` counts them.
 
-use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use isthmus_config::GatewayConfig;
-use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::Dialer;
-use isthmus_federation::{RegistryStatus, serve};
-use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle, sha256};
 use isthmus_model::fixture;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::ClusterName;
-use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::command::{Command, RegistryEntry};
-use isthmus_model::registry::node::{Introduction, NO_ADDRESS, NodeId, NodeRecord, SealingKey};
-use isthmus_model::registry::token::{Grant, Invitation, TokenId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::{NODES_MAX, Registry};
-use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Coverage, RemoteCluster, View};
-use isthmus_proxy::net::preface::LoadBalancers;
-use isthmus_proxy::{DataPlane, Metrics};
-use isthmus_wire::peer::relay_server::RelayServer;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use super::federation::{EAST_WEST, fixed, health_routes};
+use super::federation::fixed;
+use super::gateway::{Gateway, data_plane};
 use super::network::{Network, Pid};
 use super::seeds;
-use crate::east_west::{EastWestListener, EastWestTargets};
-use crate::paths::{
-    Attacher, FinderInputs, GatewayConnector, PathFinder, PathSettings, PathTable, Relay, RelayService,
-};
-use crate::peers::PeerWatcher;
-use crate::quotas::Quotas;
+use super::sites::{Sites, first_address};
 
 type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
@@ -49,58 +28,6 @@ const HUBS: NodeId = 2;
 /// The time for the gateways to discover each other, and the period in which their messages are counted.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const MEASURE_DURATION: Duration = Duration::from_secs(60);
-
-fn address(node: NodeId) -> SocketAddr {
-    ([198, 18, node as u8, 1 + (node >> 8) as u8], EAST_WEST).into()
-}
-
-fn config(node: NodeId) -> GatewayConfig {
-    let (address, advertise) = (address(node).ip(), if node <= HUBS { "" } else { "advertise: []" });
-    let text = format!(
-        "federation: acme.mesh\ncluster: c{node}\nlocality: r1\ndata_dir: d\nmanifests: m\naddress: {address}\n{advertise}"
-    );
-    GatewayConfig::parse(&text, Path::new("")).expect("valid")
-}
-
-/// Returns a registry of `size` gateways, and their identities.
-fn found(size: usize) -> (Arc<Registry>, Vec<LiveIdentity>) {
-    let (founder, now, mut registry) = (config(fixture::FOUNDER), SystemTime::now(), Registry::default());
-    let root = RootAuthority::create(&founder.federation, now).expect("a root");
-    let mut apply = |command| {
-        registry.apply(&RegistryEntry::new(founder.cluster.clone(), UnixMillis(1), command)).expect("accepted")
-    };
-    let join = |node: NodeId| {
-        let (key, identity, id) =
-            (PrivateKey::generate().expect("a key"), LiveIdentity::new(), TokenId::from_random([1; 8]));
-        let (authority_key, secret_hash, gateway) =
-            (sha256(&node.to_be_bytes()), Digest([7; 32]), founder.gateway.clone());
-        let mut newcomer = Introduction {
-            east_west: if node <= HUBS { address(node) } else { NO_ADDRESS },
-            sealing_key: SealingKey(sha256(&authority_key.0)),
-            ..fixture::introduction(&format!("c{node}"), gateway.as_str(), "r1", 1)
-        };
-        (newcomer.requests.gateway_key, newcomer.requests.authority_key) = (key.digest(), authority_key);
-        let name = SpiffeId::gateway(founder.federation.trust_domain(&newcomer.cluster), gateway.clone());
-        if node == fixture::FOUNDER {
-            apply(fixture::found(founder.federation.clone(), newcomer));
-            let (grant, root) =
-                (Grant::Join(Invitation { uses: size as u32, ..Invitation::default() }), Digest([fixture::ROOT; 32]));
-            apply(Command::MintToken { id, secret_hash, grant, expires_at: UnixMillis(2), gateway, root });
-        } else {
-            apply(Command::RedeemToken { id, secret_hash, newcomer, from: None });
-            apply(Command::Issue { node, authority_key, certificates: fixture::certificates(fixture::ROOT) });
-        }
-        let leaf =
-            root.sign_gateway(&key.csr().expect("a request"), &name, Duration::from_secs(86_400), now).expect("signed");
-        identity.set_trust(
-            TrustBundle::new(founder.federation.clone(), vec![root.certificate().to_vec()]).expect("a bundle"),
-        );
-        identity.set_credentials(vec![leaf], key).expect("credentials");
-        identity
-    };
-    let identities = (1..=size as NodeId).map(join).collect();
-    (Arc::new(registry), identities)
-}
 
 /// Returns the clusters for a view. Their number sets the lifetime of a health summary, which is measured on the real
 /// clock.
@@ -115,66 +42,19 @@ fn clusters_of(registry: &Registry) -> Clusters {
     registry.members().map(|(_, node)| (node.cluster.clone(), Arc::new(cluster(node)))).collect()
 }
 
-async fn gateway(
-    own: NodeId,
-    registry: Arc<Registry>,
-    mut clusters: Clusters,
-    identity: LiveIdentity,
-    table: watch::Sender<Arc<PeerTable>>,
-    shutdown: CancellationToken,
-) {
-    let (config, registry, paths, directory) =
-        (config(own), fixed(registry), PathTable::default(), tempfile::tempdir().expect("a directory"));
-    let status =
-        fixed(RegistryStatus { leader: Some(fixture::FOUNDER), voters: vec![fixture::FOUNDER], ..Default::default() });
-    let (connector, quotas, health) =
-        (GatewayConnector::new(&config).without_environment_proxy(), Quotas::new(status.clone()), table.subscribe());
-    let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct_connector());
-    let (attacher, dialed) = Attacher::new(dialer.clone(), connector.clone(), &identity, shutdown.clone());
-    clusters.remove(&config.cluster);
-    let view = fixed(Arc::new(View { clusters, ..View::empty(config.site(), Coverage::Complete) }));
-    let plane = DataPlane::new(view, None, identity, Arc::new(Metrics::register(&mut Default::default())));
-    let relay = Relay::new(true, registry.clone(), health.clone(), plane.metrics());
-    let routes = health_routes(&plane, quotas.clone(), paths.clone(), shutdown.clone());
-    let routes =
-        routes.add_service(RelayServer::new(RelayService { relay: relay.clone(), shutdown: shutdown.clone() }));
-    let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
-    let (cluster, data) = (config.cluster.clone(), DataDir::open(directory.path()).expect("opens"));
-    let watcher = PeerWatcher {
-        own,
-        cluster: cluster.clone(),
-        registry: registry.clone(),
-        dialer: dialer.clone(),
-        peer_protocols: Default::default(),
-        quotas,
-        table,
-    };
-    let inputs = FinderInputs { own, cluster, data, dialer, registry, status, health, sources: Default::default() };
-    let finder = PathFinder::new(
-        inputs,
-        PathSettings::new(&config, true, config.listen.control),
-        (connector, relay.clone(), attacher),
-        paths.clone(),
-    );
-    let targets = EastWestTargets {
-        gateway: config.gateway,
-        siblings: None,
-        gateway_server,
-        newcomer_server: mpsc::channel(1).0,
-        relay,
-    };
-    let listener = EastWestListener::bind(address(own), LoadBalancers::new(&[], "")).expect("bound");
-    tokio::join!(watcher.run(paths.sources()), finder.run(), listener.serve(plane, targets, dialed, shutdown));
-}
-
 /// Returns a function that starts one of `size` gateways, and returns its process and its table of peers.
 fn launcher(network: &Network, size: usize) -> impl Fn(NodeId) -> (Pid, watch::Receiver<Arc<PeerTable>>) {
-    let (registry, identities) = found(size);
-    let clusters = clusters_of(&registry);
+    let sites = Sites::found(size, vec![fixture::FOUNDER], |node| node <= HUBS);
+    let clusters = clusters_of(&sites.registry());
     move |node| {
-        let ((table, peers), identity) = (watch::channel(Arc::default()), identities[node as usize - 1].clone());
-        let run = |killed| gateway(node, registry.clone(), clusters.clone(), identity, table, killed);
-        (network.start(address(node).ip(), run), peers)
+        let member = sites.member(node, first_address(node));
+        let clusters = clusters.without(&member.config.cluster);
+        let view = fixed(Arc::new(View { clusters, ..View::empty(member.config.site(), Coverage::Complete) }));
+        network.start_with(first_address(node), |killed| {
+            let plane = data_plane(view, member.identity.clone());
+            let gateway = Gateway::start(member, killed);
+            (gateway.peers.clone(), gateway.serve(plane))
+        })
     }
 }
 
@@ -182,7 +62,8 @@ fn launcher(network: &Network, size: usize) -> impl Fn(NodeId) -> (Pid, watch::R
 /// guest.
 fn guest_cost(size: usize) -> (f64, usize) {
     Network::run(1, async |network| {
-        let gateways: Vec<_> = (1..=size as NodeId).map(launcher(&network, size)).collect();
+        let launch = launcher(&network, size);
+        let gateways: Vec<_> = (1..=size as NodeId).map(&launch).collect();
         let traffic =
             || -> (Vec<usize>, Vec<usize>) { gateways.iter().map(|(pid, _)| network.traffic_of(*pid)).unzip() };
         sleep(SETTLE_TIME).await;

@@ -1,8 +1,8 @@
 //! Calls among three clusters in one process, in virtual time, under faults that follow from a seed (tests/README.md).
 //!
-//! The data planes, east-west listeners, health checks, health streams and views are the real ones. The network is in
-//! memory, the registry is fixed, and sidecars get their gateway's view without the control protocol. This is a module
-//! of the gateway's crate, whose parts it puts together.
+//! The data planes, listeners, health checks, links between gateways, relays and views are the real ones. The network
+//! is in memory, the registry is fixed, and sidecars get their gateway's view without the control protocol. This is a
+//! module of the gateway's crate, whose parts it puts together.
 
 mod applications;
 mod brownout;
@@ -10,8 +10,11 @@ mod clients;
 mod faults;
 mod federation;
 mod fleet;
+mod gateway;
 mod ledger;
+mod links;
 mod network;
+mod sites;
 mod standby;
 mod world;
 

@@ -1,25 +1,26 @@
 //! In-memory TCP between simulated processes that can be frozen or killed. A spawned task inherits its parent task's
 //! process.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::io::{self, ErrorKind, IoSlice};
+mod socket;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isthmus_proxy::net::tcp::{self, SimulatedStream, TcpStream};
+use isthmus_proxy::net::tcp::{self, TcpStream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use socket::Socket;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::sync::mpsc;
 use tokio::task::{self, Id};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::federation::EAST_WEST;
@@ -29,13 +30,23 @@ const SYN_RETRANSMIT_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) type Pid = usize;
 
+/// The third byte of an address. Hosts that share it are in one cluster.
+pub(super) type Subnet = u8;
+
+fn subnet_of(host: IpAddr) -> Subnet {
+    match host {
+        IpAddr::V4(host) => host.octets()[2],
+        IpAddr::V6(_) => unreachable!("simulated hosts have IPv4 addresses"),
+    }
+}
+
 struct Process {
     host: IpAddr,
     /// Until this time the process reads and sends nothing. Its kernel still accepts connections, and its timers still
     /// run.
     frozen_until: Instant,
     killed: CancellationToken,
-    /// The number of writes that the process has sent and received.
+    /// The number of writes that the process has sent and received, and of the SYNs that it has sent.
     messages: usize,
 }
 
@@ -45,6 +56,24 @@ pub(super) struct Outage {
     pub(super) until: Instant,
     /// Whether packets are dropped and must be retransmitted. Otherwise they are only delayed.
     pub(super) drops: bool,
+}
+
+/// A NAT that forgets idle flows. It drops the inbound packets of a forgotten flow.
+#[derive(Clone, Copy)]
+pub(super) struct Nat {
+    pub(super) idle_timeout: Duration,
+    /// Whether an outbound packet of a forgotten flow is answered with a reset. Otherwise it is dropped too.
+    pub(super) resets: bool,
+}
+
+/// A NAT's entry for a connection that was opened from behind it.
+struct Flow {
+    subnet: Subnet,
+    active_at: Instant,
+    /// Whether the server has sent anything. Until then the flow does not expire, which stands for the TCP keepalive of
+    /// unused dial-back connections.
+    has_answer: bool,
+    is_forgotten: bool,
 }
 
 enum Segment {
@@ -71,6 +100,13 @@ struct State {
     listeners: BTreeMap<SocketAddr, (Pid, mpsc::Sender<TcpStream>)>,
     balancers: BTreeMap<SocketAddr, Vec<SocketAddr>>,
     outages: BTreeMap<(IpAddr, IpAddr), Outage>,
+    /// The directions in which a firewall drops new connections. Open ones go on working.
+    firewalls: BTreeSet<(Subnet, Subnet)>,
+    /// The times until which a subnet's new connections to other subnets are refused.
+    refusals: BTreeMap<Subnet, Instant>,
+    nats: BTreeMap<Subnet, Nat>,
+    /// The open connections from behind NATs, by the id of the client's end.
+    flows: BTreeMap<u64, Flow>,
     /// The delay between two clusters, in one direction.
     distance: Duration,
     /// The ends that are open.
@@ -90,19 +126,22 @@ impl Network {
     pub(super) fn run<T>(seed: u64, life: impl AsyncFnOnce(Self) -> T) -> T {
         let mut rng = StdRng::seed_from_u64(seed);
         let distance = Duration::from_millis(rng.gen_range(2..60));
-        let (processes, tasks, starting, listeners, balancers, outages, ends, sockets) = Default::default();
         let state = State {
             rng,
-            processes,
-            tasks,
-            starting,
-            listeners,
-            balancers,
-            outages,
+            processes: Vec::new(),
+            tasks: HashMap::new(),
+            starting: None,
+            listeners: BTreeMap::new(),
+            balancers: BTreeMap::new(),
+            outages: BTreeMap::new(),
+            firewalls: BTreeSet::new(),
+            refusals: BTreeMap::new(),
+            nats: BTreeMap::new(),
+            flows: BTreeMap::new(),
             distance,
-            ends,
+            ends: BTreeMap::new(),
             connections: 0,
-            sockets,
+            sockets: HashMap::new(),
             peak_sockets: 0,
         };
         let network = Self(Arc::new(Mutex::new(state)));
@@ -113,7 +152,7 @@ impl Network {
             .rng_seed(RngSeed::from_bytes(&seed.to_be_bytes()))
             .on_task_spawn(move |new| {
                 let mut state = inheriting.lock();
-                let parent = state.starting.take().or_else(|| state.tasks.get(&task::try_id()?).copied());
+                let parent = state.starting.or_else(|| state.tasks.get(&task::try_id()?).copied());
                 state.tasks.extend(parent.map(|process| (new.id(), process)));
             })
             .build()
@@ -133,17 +172,39 @@ impl Network {
         self.lock().rng.gen_range(0..bound)
     }
 
+    pub(super) fn one_of<T: Copy>(&self, all: &[T]) -> T {
+        all[self.random_below(all.len())]
+    }
+
+    /// The round-trip time between two clusters.
+    pub(super) fn round_trip(&self) -> Duration {
+        2 * self.lock().distance
+    }
+
     /// Starts a process on `host`. `main` gets a token that is cancelled when it is killed.
     pub(super) fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         host: IpAddr,
         main: impl FnOnce(CancellationToken) -> F,
     ) -> Pid {
-        let (killed, pid) = (CancellationToken::new(), self.lock().processes.len());
+        self.start_with(host, |killed| ((), main(killed))).0
+    }
+
+    /// Starts a process in two steps: `prepare` may spawn its first tasks, and returns a result and its main task.
+    pub(super) fn start_with<T, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        host: IpAddr,
+        prepare: impl FnOnce(CancellationToken) -> (T, F),
+    ) -> (Pid, T) {
+        let killed = CancellationToken::new();
+        let pid = self.lock().processes.len();
         self.lock().processes.push(Process { host, frozen_until: Instant::now(), killed: killed.clone(), messages: 0 });
+
         self.lock().starting = Some(pid);
-        tokio::spawn(killed.clone().run_until_cancelled_owned(Box::pin(main(killed))));
-        pid
+        let (result, main) = prepare(killed.clone());
+        tokio::spawn(killed.run_until_cancelled_owned(Box::pin(main)));
+        self.lock().starting = None;
+        (pid, result)
     }
 
     /// Closes the sockets of a process as the kernel does, before any of its destructors runs.
@@ -168,6 +229,32 @@ impl Network {
         self.lock().outages.insert((from, to), outage);
     }
 
+    /// Drops the new connections from one subnet to another. Returns false if they were dropped already.
+    pub(super) fn add_firewall(&self, from: Subnet, to: Subnet) -> bool {
+        self.lock().firewalls.insert((from, to))
+    }
+
+    pub(super) fn remove_firewall(&self, from: Subnet, to: Subnet) {
+        self.lock().firewalls.remove(&(from, to));
+    }
+
+    /// Refuses the new connections from `subnet` to other subnets for a while, as a proxy without free ports does.
+    pub(super) fn refuse_connections_from(&self, subnet: Subnet, until: Instant) {
+        self.lock().refusals.insert(subnet, until);
+    }
+
+    /// Sends the connections that `subnet` opens from now on through a NAT.
+    pub(super) fn add_nat(&self, subnet: Subnet, nat: Nat) {
+        self.lock().nats.insert(subnet, nat);
+    }
+
+    /// Makes the NAT of `subnet` forget all flows, as a restart or a new public address does.
+    pub(super) fn forget_flows(&self, subnet: Subnet) {
+        for flow in self.lock().flows.values_mut().filter(|flow| flow.subnet == subnet) {
+            flow.is_forgotten = true;
+        }
+    }
+
     /// Resets the connections between two hosts as a firewall does. The bytes that have passed it still reach `far`.
     pub(super) fn reset(&self, near: IpAddr, far: IpAddr) {
         let mut state = self.lock();
@@ -186,7 +273,7 @@ impl Network {
         self.lock().balancers.insert(address, backends);
     }
 
-    /// Returns the number of writes that a process has sent or received, and the number of its open connections.
+    /// Returns the number of messages that a process has sent or received, and the number of its open connections.
     pub(super) fn traffic_of(&self, pid: Pid) -> (usize, usize) {
         let state = self.lock();
         (state.processes[pid].messages, state.ends.values().filter(|end| end.process == pid).count())
@@ -199,10 +286,13 @@ impl Network {
 
     async fn open(self, to: SocketAddr) -> io::Result<TcpStream> {
         let (own, host, to, token) = self.lock().begin_connect(to);
-        while !self.is_running(own)
-            || [(host, to.ip()), (to.ip(), host)].iter().any(|way| self.lock().outage(*way).is_some())
-        {
+        while !self.is_running(own) || !self.lock().send_syn(own, to.ip()) {
             sleep(SYN_RETRANSMIT_DELAY).await;
+        }
+        let subnet = subnet_of(host);
+        let leaves_subnet = subnet != subnet_of(to.ip());
+        if leaves_subnet && self.lock().refusals.get(&subnet).is_some_and(|until| *until > Instant::now()) {
+            return Err(ErrorKind::ConnectionRefused.into());
         }
         let delay = self.lock().delay((host, to.ip()));
         sleep(2 * delay).await;
@@ -211,6 +301,9 @@ impl Network {
         let (server, accept) = listener.ok_or(ErrorKind::ConnectionRefused)?;
         state.connections += 1;
         let (id, from) = (2 * state.connections, SocketAddr::new(host, 40_000));
+        if leaves_subnet && state.nats.contains_key(&subnet) {
+            state.flows.insert(id, Flow { subnet, active_at: Instant::now(), has_answer: false, is_forgotten: false });
+        }
         let mut end = |id, process, addresses, _token| {
             state.ends.insert(id, End { process, incoming: VecDeque::new(), reader: None, resets_on_close: false });
             let timer = Mutex::new(Box::pin(sleep_until(Instant::now())));
@@ -259,15 +352,40 @@ impl State {
         (own, self.processes[own].host, to, token)
     }
 
+    /// Returns whether a SYN and its answer arrive.
+    fn send_syn(&mut self, from: Pid, to: IpAddr) -> bool {
+        self.processes[from].messages += 1;
+        let host = self.processes[from].host;
+        let is_cut = self.outage((host, to)).is_some() || self.outage((to, host)).is_some();
+        !is_cut && !self.firewalls.contains(&(subnet_of(host), subnet_of(to)))
+    }
+
+    /// Passes a segment of the end `from` through its connection's NAT, if it has one. Returns whether it gets through.
+    fn translate(&mut self, from: u64) -> bool {
+        let client = from & !1;
+        let Some(flow) = self.flows.get_mut(&client) else { return true };
+        let nat = self.nats[&flow.subnet];
+        flow.is_forgotten |= flow.has_answer && flow.active_at.elapsed() > nat.idle_timeout;
+        if !flow.is_forgotten {
+            flow.active_at = Instant::now();
+            flow.has_answer |= from != client;
+            return true;
+        }
+        if from == client && nat.resets {
+            self.deliver(client, (Instant::now() + 2 * self.distance, Segment::Reset, false));
+        }
+        false
+    }
+
     fn outage(&self, way: (IpAddr, IpAddr)) -> Option<Outage> {
         self.outages.get(&way).copied().filter(|outage| outage.until > Instant::now())
     }
 
-    /// Returns the one-way delay between two hosts. Hosts in the same /24 are in the same cluster.
+    /// Returns the one-way delay between two hosts.
     fn delay(&self, way: (IpAddr, IpAddr)) -> Duration {
         match way {
             (from, to) if from == to => Duration::ZERO,
-            (IpAddr::V4(from), IpAddr::V4(to)) if from.octets()[2] == to.octets()[2] => Duration::from_millis(1),
+            (from, to) if subnet_of(from) == subnet_of(to) => Duration::from_millis(1),
             _ => self.distance,
         }
     }
@@ -275,6 +393,9 @@ impl State {
     fn send(&mut self, from: u64, segment: Segment) {
         for end in [from, from ^ 1].iter().filter_map(|end| self.ends.get(end)) {
             self.processes[end.process].messages += 1;
+        }
+        if !self.translate(from) {
+            return;
         }
         let process = |end| self.ends.get(&end).map(|end| &self.processes[end.process]);
         let (Some(sender), Some(receiver)) = (process(from), process(from ^ 1)) else {
@@ -306,103 +427,8 @@ impl State {
         }
         self.send(id, if is_reset { Segment::Reset } else { Segment::End });
         self.ends.remove(&id).and_then(|end| end.reader).into_iter().for_each(Waker::wake);
-    }
-}
-
-struct Socket {
-    network: Network,
-    id: u64,
-    addresses: (SocketAddr, SocketAddr),
-    timer: Mutex<Pin<Box<Sleep>>>,
-    _token: Option<Arc<()>>,
-}
-
-impl std::fmt::Debug for Socket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.addresses.fmt(f)
-    }
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        self.network.lock().close(self.id);
-    }
-}
-
-impl SimulatedStream for Socket {
-    fn addresses(&self) -> (SocketAddr, SocketAddr) {
-        self.addresses
-    }
-
-    fn poll_has_data(&self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        let State { ends, processes, .. } = &mut *self.network.lock();
-        let end = ends.get_mut(&self.id).ok_or(ErrorKind::NotConnected)?;
-        end.reader = Some(cx.waker().clone());
-        let Some((at, segment, _)) = end.incoming.front() else { return Poll::Pending };
-        let at = processes[end.process].frozen_until.max(*at);
-        if at > Instant::now() {
-            let mut timer = self.timer.lock();
-            timer.as_mut().reset(at);
-            ready!(timer.as_mut().poll(cx));
+        if !self.ends.contains_key(&(id ^ 1)) {
+            self.flows.remove(&(id & !1));
         }
-        Poll::Ready(match segment {
-            Segment::Data(_) => Ok(true),
-            Segment::End => Ok(false),
-            Segment::Reset => Err(ErrorKind::ConnectionReset.into()),
-        })
-    }
-
-    fn set_reset_on_close(&self, resets: bool) {
-        self.network.lock().ends.entry(self.id).and_modify(|end| end.resets_on_close = resets);
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_has_data(cx))?;
-        let (mut state, now) = (self.network.lock(), Instant::now());
-        let incoming = &mut state.ends.get_mut(&self.id).expect("it is open").incoming;
-        while let Some((at, Segment::Data(data), _)) = incoming.front_mut()
-            && *at <= now
-            && buf.remaining() > 0
-        {
-            buf.put_slice(&data.split_to(data.len().min(buf.remaining())));
-            if data.is_empty() {
-                incoming.pop_front();
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let (mut state, now) = (self.network.lock(), Instant::now());
-        let mut arrived =
-            state.ends.get(&self.id).ok_or(ErrorKind::NotConnected)?.incoming.iter().take_while(|(at, ..)| *at <= now);
-        if arrived.any(|(_, segment, _)| matches!(segment, Segment::Reset)) {
-            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
-        }
-        if !buf.is_empty() {
-            state.send(self.id, Segment::Data(Bytes::copy_from_slice(buf)));
-        }
-        Poll::Ready(Ok(buf.len()))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_write(cx, &bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat())
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.lock().send(self.id, Segment::End);
-        Poll::Ready(Ok(()))
     }
 }

@@ -44,12 +44,18 @@ fn expect(kind: Kind, at_standby: Option<&[Range<f64>; 2]>, fault: impl AsyncFn(
     });
 }
 
+/// Cuts `gateway` off from the callers and from all other clusters, so that no relay reaches it either.
 async fn cut_link(world: &World, gateway: Host, millis: u64) {
+    let others = GATEWAYS.into_iter().filter(|other| other.0 != gateway.0);
+    cut_links(world, gateway, others.chain([WRITERS]), millis).await;
+}
+
+async fn cut_links(world: &World, gateway: Host, others: impl IntoIterator<Item = Host>, millis: u64) {
     let duration = Duration::from_millis(millis);
     let outage = Outage { until: Instant::now() + duration, drops: true };
-    for caller in [WRITERS, GATEWAYS[0]] {
-        world.network.interrupt(caller.ip(), gateway.ip(), outage);
-        world.network.interrupt(gateway.ip(), caller.ip(), outage);
+    for other in others {
+        world.network.interrupt(other.ip(), gateway.ip(), outage);
+        world.network.interrupt(gateway.ip(), other.ip(), outage);
     }
     sleep(duration).await;
 }
@@ -98,6 +104,13 @@ fn silent_site_is_left_after_the_delay_and_until_it_answers() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
         expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, GATEWAYS[3], 20_000).await);
     }
+}
+
+#[test]
+fn site_that_a_relay_still_reaches_keeps_the_calls() {
+    expect(Kind::ImpatientOrder, None, async |world| {
+        cut_links(world, GATEWAYS[3], [WRITERS, GATEWAYS[0]], 20_000).await
+    });
 }
 
 #[test]
