@@ -121,8 +121,8 @@ fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireEr
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,
         reach,
         has_health_stream: !record.lacks_health_stream,
-        supports_affinity: record.keeps_clients,
-        can_select_sidecar: record.knows_sidecars,
+        supports_affinity: record.supports_affinity,
+        can_select_sidecar: record.can_select_sidecar,
     })
 }
 
@@ -162,7 +162,7 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         routes: routes::decode(&record.routes)?,
         cluster_ips: cluster_ips.into(),
         headless: record.headless.as_ref().map(headless).transpose()?,
-        has_session_affinity: record.keeps_clients,
+        has_session_affinity: record.has_session_affinity,
         portable_affinity: record.has_portable_affinity.then(|| site.cluster.clone()),
         preference: match control::Preference::try_from(record.preference) {
             // An unknown preference from a later release is safe to ignore.
@@ -174,7 +174,7 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         fails_over: record.fails_over,
         is_terminating: record.is_terminating,
         is_private: record.is_private,
-        has_brownout_failover: record.compares_clusters,
+        has_brownout_failover: record.has_brownout_failover,
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named_clusters(&name, &record.named_clusters)?,
@@ -282,7 +282,7 @@ fn remote_backend(
         cluster: cluster.clone(),
         ports: ports.collect::<Result<_, _>>()?,
         identities: identities.collect::<Result<_, _>>()?,
-        gateway_terminates_tls: record.terminated,
+        gateway_terminates_tls: record.gateway_terminates_tls,
         capacity: Capacity { ready: record.ready, total: record.total },
         variant: None,
         sidecars: sidecars::decode(&record.sidecars)?,

@@ -41,8 +41,8 @@ fn gateway_endpoint(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gatewa
         fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
         lacks_health_stream: !gateway.has_health_stream,
-        keeps_clients: gateway.supports_affinity,
-        knows_sidecars: gateway.can_select_sidecar,
+        supports_affinity: gateway.supports_affinity,
+        can_select_sidecar: gateway.can_select_sidecar,
     }
 }
 
@@ -81,7 +81,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         routes: routes::encode(&service.routes),
         cluster_ips: service.cluster_ips.addresses.iter().map(ToString::to_string).collect(),
         headless: service.headless.as_ref().map(headless),
-        keeps_clients: service.has_session_affinity,
+        has_session_affinity: service.has_session_affinity,
         has_portable_affinity: service.portable_affinity.is_some(),
         preference: match service.preference {
             Preference::None => control::Preference::None,
@@ -98,7 +98,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
         is_forward_proxy: service.is_forward_proxy(),
         is_private: service.is_private,
-        compares_clusters: service.has_brownout_failover,
+        has_brownout_failover: service.has_brownout_failover,
         closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }
@@ -163,7 +163,7 @@ fn remote(remote: &RemoteBackend) -> control::Remote {
         cluster: remote.cluster.name.to_string(),
         ports: remote.ports.iter().map(|port| u32::from(*port)).collect(),
         identities: remote.identities.iter().map(ToString::to_string).collect(),
-        terminated: remote.gateway_terminates_tls,
+        gateway_terminates_tls: remote.gateway_terminates_tls,
         ready: remote.capacity.ready,
         total: remote.capacity.total,
         sidecars: sidecars::encode(&remote.sidecars),

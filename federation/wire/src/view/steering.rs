@@ -10,53 +10,54 @@ use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::{ClusterSteering, NamedCluster, Steering};
 
 use super::decode::optional;
-use crate::control::{self, standing};
+use crate::control::{self, cluster_steering::Claim};
 use crate::error::WireError;
 use crate::field;
 
 pub(super) fn encode(steering: &Steering) -> control::Steering {
-    let standing = |ClusterSteering { claim, evacuated_permille }: ClusterSteering| {
-        let claim = claim.map(|claim| match claim {
-            TrafficClaim::Share(permille) => standing::Claim::Share(permille.into()),
-            TrafficClaim::Priority(priority) => standing::Claim::Priority(priority.into()),
-        });
-        control::Standing { claim, evacuated: evacuated_permille }
-    };
-    let others = steering.others.iter().map(|(cluster, other)| (cluster.to_string(), standing(*other)));
+    let others = steering.others.iter().map(|(cluster, other)| (cluster.to_string(), encode_cluster(*other)));
     control::Steering {
-        own: steering.own.map(standing),
+        own: steering.own.map(encode_cluster),
         others: others.collect(),
-        keeps_own: steering.prefers_local,
+        prefers_local: steering.prefers_local,
         standby_after: steering.standby_after.and_then(|after| after.as_millis().try_into().ok()),
     }
+}
+
+fn encode_cluster(ClusterSteering { claim, evacuated_permille }: ClusterSteering) -> control::ClusterSteering {
+    let claim = claim.map(|claim| match claim {
+        TrafficClaim::Share(permille) => Claim::Share(permille.into()),
+        TrafficClaim::Priority(priority) => Claim::Priority(priority.into()),
+    });
+    control::ClusterSteering { claim, evacuated_permille }
 }
 
 pub(super) fn decode(record: &control::Steering) -> Result<Arc<Steering>, WireError> {
     const OTHERS: &str = "services.steering.others";
     field::count(OTHERS, record.others.len(), NODES_MAX)?;
     let others =
-        record.others.iter().map(|(cluster, other)| Ok((field::name(OTHERS, cluster)?, decode_standing(other)?)));
+        record.others.iter().map(|(cluster, other)| Ok((field::name(OTHERS, cluster)?, decode_cluster(other)?)));
     Ok(Arc::new(Steering {
-        own: record.own.as_ref().map(decode_standing).transpose()?,
+        own: record.own.as_ref().map(decode_cluster).transpose()?,
         others: others.collect::<Result<_, WireError>>()?,
-        prefers_local: record.keeps_own,
+        prefers_local: record.prefers_local,
         standby_after: record.standby_after.map(|millis| Duration::from_millis(millis.into())),
         ..Steering::default()
     }))
 }
 
-fn decode_standing(record: &control::Standing) -> Result<ClusterSteering, WireError> {
+fn decode_cluster(record: &control::ClusterSteering) -> Result<ClusterSteering, WireError> {
     let claim = record.claim.map(|claim| match claim {
-        standing::Claim::Share(permille) => {
+        Claim::Share(permille) => {
             decode_bounded("services.steering.share", permille, TrafficClaim::SHARE_MAX).map(TrafficClaim::Share)
         }
-        standing::Claim::Priority(rank) => {
+        Claim::Priority(rank) => {
             decode_bounded("services.steering.priority", rank, u8::MAX).map(TrafficClaim::Priority)
         }
     });
     Ok(ClusterSteering {
         claim: claim.transpose()?,
-        evacuated_permille: decode_bounded("services.steering.evacuated", record.evacuated, WHOLE)?,
+        evacuated_permille: decode_bounded("services.steering.evacuated", record.evacuated_permille, WHOLE)?,
     })
 }
 
@@ -71,7 +72,7 @@ fn decode_bounded<T: TryFrom<u32> + Into<i64> + Copy + Ord>(
 
 pub(super) fn encode_named_cluster(named: &NamedCluster) -> control::NamedCluster {
     let vip = named.vip.map(|vip| vip.to_string()).unwrap_or_default();
-    control::NamedCluster { cluster: named.cluster.to_string(), is_own: named.is_local, vip }
+    control::NamedCluster { cluster: named.cluster.to_string(), is_local: named.is_local, vip }
 }
 
 pub(super) fn decode_named_clusters(
@@ -82,7 +83,7 @@ pub(super) fn decode_named_clusters(
     field::count(FIELD, all.len(), NODES_MAX)?;
     let named = |record: &control::NamedCluster| {
         let vip = optional(&record.vip, |vip| field::address(FIELD, vip))?;
-        Ok(NamedCluster::new(service, field::name(FIELD, &record.cluster)?, record.is_own, vip))
+        Ok(NamedCluster::new(service, field::name(FIELD, &record.cluster)?, record.is_local, vip))
     };
     all.iter().map(named).collect()
 }

@@ -29,15 +29,15 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
         traffic: Some(traffic(policy)),
     };
     control::TrafficPolicy {
-        ejection: non_default(&policy.outliers).map(|ejection| control::Ejection {
-            unreachable: ejection.connect_failures,
-            broken: ejection.resets,
-            unwell: ejection.server_errors,
-            gateway_errors: ejection.gateway_errors,
-            first: millis(ejection.first),
-            longest: millis(ejection.longest),
-            share_max_permille: ejection.share_max_permille,
-            is_stated: ejection.is_stated,
+        outliers: non_default(&policy.outliers).map(|outliers| control::OutlierDetection {
+            connect_failures: outliers.connect_failures,
+            resets: outliers.resets,
+            server_errors: outliers.server_errors,
+            gateway_errors: outliers.gateway_errors,
+            first: millis(outliers.first),
+            longest: millis(outliers.longest),
+            share_max_permille: outliers.share_max_permille,
+            is_stated: outliers.is_stated,
         }),
         limits: non_default(&policy.limits).map(|limits| control::Limits {
             requests: limits.requests as u64,
@@ -52,10 +52,10 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
             pause: millis(retries.pause),
             pause_max: millis(retries.pause_max),
         }),
-        arrival: non_default(&policy.warmup).map(|arrival| control::Arrival {
-            slow_start: millis(arrival.slow_start),
-            failback_after: millis(arrival.failback_after),
-            failback_within: millis(arrival.failback_within),
+        warmup: non_default(&policy.warmup).map(|warmup| control::Warmup {
+            slow_start: millis(warmup.slow_start),
+            failback_after: millis(warmup.failback_after),
+            failback_within: millis(warmup.failback_within),
         }),
         affinity: policy.affinity.as_ref().map(|affinity| control::Affinity { of: Some(affinity_of(affinity)) }),
         next_region: policy.next_region.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -138,15 +138,15 @@ pub(super) fn decode(record: Option<&control::TrafficPolicy>) -> Result<Arc<Traf
 
 /// Decodes a policy without its per-port overrides.
 fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
-    let outliers = record.ejection.as_ref().map(|ejection| OutlierDetection {
-        connect_failures: ejection.unreachable,
-        resets: ejection.broken,
-        server_errors: ejection.unwell,
-        gateway_errors: ejection.gateway_errors,
-        first: Duration::from_millis(ejection.first),
-        longest: Duration::from_millis(ejection.longest),
-        share_max_permille: ejection.share_max_permille,
-        is_stated: ejection.is_stated,
+    let outliers = record.outliers.as_ref().map(|outliers| OutlierDetection {
+        connect_failures: outliers.connect_failures,
+        resets: outliers.resets,
+        server_errors: outliers.server_errors,
+        gateway_errors: outliers.gateway_errors,
+        first: Duration::from_millis(outliers.first),
+        longest: Duration::from_millis(outliers.longest),
+        share_max_permille: outliers.share_max_permille,
+        is_stated: outliers.is_stated,
     });
     let limits = record.limits.as_ref().map(|limits| CircuitBreaker {
         requests: count(limits.requests),
@@ -161,10 +161,10 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         pause: Duration::from_millis(retries.pause),
         pause_max: Duration::from_millis(retries.pause_max),
     });
-    let arrival = record.arrival.as_ref().map(|arrival| Warmup {
-        slow_start: Duration::from_millis(arrival.slow_start),
-        failback_after: Duration::from_millis(arrival.failback_after),
-        failback_within: Duration::from_millis(arrival.failback_within),
+    let warmup = record.warmup.as_ref().map(|warmup| Warmup {
+        slow_start: Duration::from_millis(warmup.slow_start),
+        failback_after: Duration::from_millis(warmup.failback_after),
+        failback_within: Duration::from_millis(warmup.failback_within),
     });
     let tcp = record.tcp.as_ref().map(|tcp| TcpSettings {
         keepalive: Keepalive::new(
@@ -179,7 +179,7 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         outliers: outliers.unwrap_or_default(),
         limits: limits.unwrap_or_default(),
         retries: retries.unwrap_or_default(),
-        warmup: arrival.unwrap_or_default(),
+        warmup: warmup.unwrap_or_default(),
         affinity: record.affinity.as_ref().map(affinity).transpose()?,
         next_region: optional("services.traffic.next_region", &record.next_region)?,
         shares: record.shares.iter().map(share).collect::<Result<_, _>>()?,

@@ -66,10 +66,10 @@ pub fn shift_targets(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<G
     };
     // The local cluster may keep its own calls regardless of its priority.
     let active = serving_clusters(plan).chain(present()).map(|cluster| cluster_rank(service, port, cluster)).min();
-    let keeps_own = service.steering().is_some_and(|steering| steering.prefers_local);
+    let prefers_local = service.steering().is_some_and(|steering| steering.prefers_local);
     let mut found: Vec<Group> = Vec::new();
     for cluster in present()
-        .filter(|cluster| Some(cluster_rank(service, port, *cluster)) == active || (keeps_own && cluster.is_none()))
+        .filter(|cluster| Some(cluster_rank(service, port, *cluster)) == active || (prefers_local && cluster.is_none()))
     {
         if found.len() < RECEIVERS_MAX && found.iter().all(|known| known.as_ref() != cluster) {
             found.push(cluster.cloned());

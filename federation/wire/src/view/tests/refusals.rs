@@ -20,8 +20,14 @@ fn a_bad_update_is_refused_with_the_field_that_is_bad() {
         }),
         ("services.traffic.outliers.longest", |u| {
             let traffic = u.services[0].traffic.get_or_insert_default();
-            let defaults = control::Ejection { unreachable: 1, broken: 1, unwell: 1, first: 1, ..Default::default() };
-            traffic.ejection = Some(control::Ejection { longest: u64::MAX, ..defaults });
+            let defaults = control::OutlierDetection {
+                connect_failures: 1,
+                resets: 1,
+                server_errors: 1,
+                first: 1,
+                ..Default::default()
+            };
+            traffic.outliers = Some(control::OutlierDetection { longest: u64::MAX, ..defaults });
         }),
         ("services.traffic.retries.saved_max", |u| {
             let traffic = u.services[0].traffic.get_or_insert_default();
