@@ -34,7 +34,7 @@ struct RemoteGateway {
     reach: u8,
     ejected: bool,
     /// Whether the gateway forwards sessions to the sidecar that they name.
-    knows_sidecars: bool,
+    can_select_sidecar: bool,
 }
 
 /// Another cluster's export of the service.
@@ -170,7 +170,7 @@ impl Offer {
                     reach,
                     has_health_stream: true,
                     supports_affinity: way > 0,
-                    can_select_sidecar: found.knows_sidecars,
+                    can_select_sidecar: found.can_select_sidecar,
                     fallbacks: Vec::new(),
                     is_indirect: false,
                 },

@@ -65,11 +65,11 @@ pub struct PeerHealth {
     #[serde(skip)]
     pub servers: OrdMap<ServiceName, ReportedServers>,
     /// Whether it supports session affinity: it sends all sessions of a client group to one instance.
-    #[serde(default)]
-    pub keeps_clients: bool,
+    #[serde(default, rename = "keeps_clients")]
+    pub supports_affinity: bool,
     /// Whether it forwards a session to the sidecar that the session names.
-    #[serde(default)]
-    pub knows_sidecars: bool,
+    #[serde(default, rename = "knows_sidecars")]
+    pub can_select_sidecar: bool,
     /// The latest gateway-to-gateway protocol version that it supports; 0 if it has not reported one.
     #[serde(default)]
     pub protocol: u32,

@@ -64,8 +64,8 @@ pub(super) fn with_common_fields(change: HealthUpdate, report: &OwnReport) -> He
     };
     HealthUpdate {
         protocol: LATEST,
-        keeps_clients: true,
-        knows_sidecars: true,
+        supports_affinity: true,
+        can_select_sidecar: true,
         clock,
         activity: Some(report.activity),
         catalog_saved_at,

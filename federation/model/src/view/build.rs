@@ -152,7 +152,7 @@ impl ViewSources {
             let (reach, supports_affinity, can_select_sidecar) = self
                 .peers
                 .get(id)
-                .map(|peer| (peer.reach, peer.keeps_clients, peer.knows_sidecars))
+                .map(|peer| (peer.reach, peer.supports_affinity, peer.can_select_sidecar))
                 .unwrap_or_default();
             for (number, east_west) in (0..).zip(addresses) {
                 let (name, fallbacks) = (node.gateway.clone(), fallbacks.clone());
