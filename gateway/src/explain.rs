@@ -333,7 +333,7 @@ impl Facts<'_> {
         let refused = |result: &DryRunResult| {
             let service = self.backend().map_or(&self.asked.to, |service| &service.name);
             let has_way_out =
-                self.caller.first_hop != OutboundHop::Direct && self.backend().is_some_and(|one| one.fails_over);
+                self.caller.first_hop != OutboundHop::Direct && self.backend().is_some_and(|one| one.fails_over());
             let stays = self.asked.local && !has_way_out && result.upstream.is_empty();
             if stays && self.backend().is_some_and(|one| one.remotes.iter().any(|remote| remote.capacity.ready > 0)) {
                 let remedy =

@@ -285,10 +285,10 @@ async fn connections_to_unready_instance_are_reset_only_with_close_connections()
             silent: one.ports.keys().copied().filter(|_| is_silent).collect(),
             ..one.clone()
         };
-        let change = |service: Service| Service {
-            tunnels: tunnels.clone(),
-            endpoints: service.endpoints.iter().map(probed).collect(),
-            ..service
+        let change = |mut service: Service| {
+            service.options.local.tunnels.clone_from(&tunnels);
+            service.endpoints = service.endpoints.iter().map(probed).collect();
+            service
         };
         let line = Line::new(way, change).await;
         let (mut client, mut server) = line.open().await;

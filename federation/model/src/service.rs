@@ -2,6 +2,7 @@
 
 mod export_to;
 pub mod headless;
+mod options;
 pub mod selection;
 mod settings;
 
@@ -17,6 +18,7 @@ use crate::name::{ClusterName, Label, ServiceName};
 
 pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
+pub use options::{LocalOptions, ServiceOptions, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
     EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Preference, ServiceSettings, Topology, TrafficClaim,
@@ -175,9 +177,9 @@ pub struct LocalService {
     /// Host names of instances, where they have one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hostnames: BTreeMap<IpAddr, Label>,
-    /// Whether calls to its ClusterIPs go to other clusters while none of its instances is ready.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fails_over: bool,
+    /// Its options that are not exported.
+    #[serde(flatten)]
+    pub options: LocalOptions,
     /// Whether its ready endpoints are all terminating, and count as ready only because there are no others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_terminating: bool,
@@ -187,22 +189,6 @@ pub struct LocalService {
     /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
-    /// The rules for opaque TCP connections and CONNECT tunnels to the service's instances.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tunnels: Option<Arc<TunnelRules>>,
-}
-
-/// A Service's rules for opaque TCP connections and CONNECT tunnels. They are not exported to other clusters.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TunnelRules {
-    /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but `appProtocol` guarantees to the
-    /// application that the mesh has inspected every request.
-    pub http_only: BTreeSet<u16>,
-    /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
-    pub is_forward_proxy: bool,
-    /// Whether connections to an instance are closed when the instance is removed from the service.
-    #[serde(default)]
-    pub closes_connections: bool,
 }
 
 /// The active health check that a gateway runs against a service's instances.

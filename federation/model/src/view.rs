@@ -265,7 +265,7 @@ impl View {
     #[must_use]
     pub fn declared_http_protocol(&self, address: SocketAddr, namespace: Option<&Label>) -> Option<AppProtocol> {
         let promised = |service: &Arc<Service>| {
-            let tunnels = service.tunnels.as_ref().filter(|_| service.has_instance_at(address.ip(), namespace))?;
+            let tunnels = service.tunnel_rules().filter(|_| service.has_instance_at(address.ip(), namespace))?;
             let mut ports = service.endpoints_at(address.ip()).iter().flat_map(|endpoint| &endpoint.ports);
             let (port, _) = ports.find(|(port, own)| **own == address.port() && tunnels.http_only.contains(port))?;
             Some(service.port(*port)?.protocol)

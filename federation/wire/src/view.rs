@@ -23,6 +23,7 @@ mod difference;
 mod encode;
 mod export_to;
 mod external;
+mod options;
 mod plugins;
 mod processors;
 mod routes;

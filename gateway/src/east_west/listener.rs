@@ -317,7 +317,7 @@ impl ListenerState {
         let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = selection.clients() {
             landings.sort_by_cached_key(|landing| Reverse(group_score(clients, landing.address)));
-        } else if service.has_session_affinity {
+        } else if service.options.has_session_affinity {
             landings.sort_by_cached_key(|landing| Reverse(score(peer.ip(), landing.address)));
         }
         for Landing { address, has_sidecar } in landings.iter().copied().take(ATTEMPTS_MAX) {

@@ -262,7 +262,7 @@ fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: boo
         if percent < 100 && keeps_calls {
             return None;
         }
-        let stays = left == own && !service.fails_over && !service.cluster_ips.addresses.is_empty();
+        let stays = left == own && !service.fails_over() && !service.cluster_ips.addresses.is_empty();
         let cause = offer.describe_health() + if stays { "; its local name does not fail over" } else { "" };
         let part = if percent < 100 { format!("{percent} % of the ") } else { String::new() };
         Some(failover_event(&service.name, TrafficShift { quantifier: &part, from, left, to: &to, cause }))

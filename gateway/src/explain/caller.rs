@@ -75,7 +75,7 @@ impl<'a> ExplainedCaller<'a> {
 fn is_direct(now: &GatewaySnapshot, asked: &ExplainRequest, to: &Service) -> bool {
     let Some(imports) = &now.source.catalog.imports else { return false };
     let may_leave =
-        to.calls_may_leave_cluster() || (to.fails_over && asked.without.as_ref() == Some(&now.config.cluster));
+        to.calls_may_leave_cluster() || (to.fails_over() && asked.without.as_ref() == Some(&now.config.cluster));
     (asked.local || !to.federated) && !(may_leave && imports.divertible.contains(&to.name.namespace))
 }
 

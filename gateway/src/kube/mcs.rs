@@ -131,7 +131,7 @@ fn diverted_services(view: &View, catalog: &LocalCatalog, has_standby: bool) -> 
         levels.any(|level| level.share > 0 && level.destinations.iter().any(|one| one.cluster().is_some()))
     };
     let failing_over = catalog.services.iter().filter(|(name, local)| {
-        local.fails_over && !local.cluster_ips.is_empty() && imports.divertible.contains(&name.namespace)
+        local.options.fails_over && !local.cluster_ips.is_empty() && imports.divertible.contains(&name.namespace)
     });
     let diverted = failing_over.filter_map(|(name, local)| {
         let service = view.services.get(name).filter(|service| !service.remotes.is_empty())?;

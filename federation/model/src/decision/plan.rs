@@ -160,9 +160,9 @@ impl Upstream {
     pub fn for_clients(&self, group: u8) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
         let selection = selection.for_clients(group)?;
-        let keeps_clients = self.gateway()?.supports_affinity;
+        let supports_affinity = self.gateway()?.supports_affinity;
         let (backend, node, east_west, instances) = (backend.clone(), *node, *east_west, *instances);
-        keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
+        supports_affinity.then_some(Self::Remote { backend, node, east_west, selection, instances })
     }
 
     /// Returns the destination's cluster, or `None` for a local destination.
@@ -397,7 +397,7 @@ fn candidates(
     let remote = remote.filter_map(|backend| Some((share_of(Some(&backend.cluster.locality))?, backend)));
     let remote = remote.flat_map(|(share, backend)| remote::remote_candidates(service, port, share, backend, usable));
     let mut all: Vec<PlanCandidate> = local.chain(remote).collect();
-    if here.is_some() && service.preference == Preference::OnlyNode {
+    if here.is_some() && service.options.preference == Preference::OnlyNode {
         all.retain(|candidate| candidate.proximity == Proximity::SamePlace);
     }
     all

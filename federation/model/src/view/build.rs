@@ -27,7 +27,8 @@ use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{
-    Capacity, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX, ReportedServer, ServicePort,
+    Capacity, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX, ReportedServer, ServiceOptions,
+    ServicePort,
 };
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
@@ -203,23 +204,16 @@ impl ViewSources {
             .filter_map(|(cluster, offer)| Some(self.remote_backend(name, clusters.get(cluster)?, offer)))
             .collect();
         remotes.sort_by(|a, b| (a.cluster.proximity, &a.cluster.name).cmp(&(b.cluster.proximity, &b.cluster.name)));
-        let settings = match local {
-            Some(local) => local.settings.as_ref(),
-            None => offers.and_then(ExportsByCluster::oldest).and_then(|oldest| oldest.export.settings.as_ref()),
-        };
         let own_ports = local.map(|local| self.catalog.ports_of(name, local)).unwrap_or_default();
         let ports = match offers {
             Some(offers) => merge_ports(offers, &own_ports),
             None => own_ports,
         };
-        let fails_over = local.is_some_and(|local| local.fails_over);
-        let exported =
-            offers.into_iter().flat_map(ExportsByCluster::iter).filter_map(|(_, offer)| offer.export.settings.as_ref());
+        let options = self.service_options(local, offers);
+        let fails_over = options.local.fails_over;
         let is_exported = offers.is_some() || local.is_some_and(|local| local.exported);
         let service = Service {
             vip,
-            has_brownout_failover: self.has_brownout_failover
-                && !exported.chain(settings).any(|one| one.disables_brownout_failover()),
             named_clusters,
             contested_ports: offers.map(|offers| protocol_conflict_ports(offers, &ports)).unwrap_or_default(),
             steering: offers.and_then(|offers| self.build_steering(name, offers, fails_over)),
@@ -237,15 +231,24 @@ impl ViewSources {
             ports,
             headless,
             aliased_instances: aliased.unwrap_or_default(),
-            has_session_affinity: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
+            options,
             portable_affinity: (self.has_portable_affinity && is_exported).then(|| self.site.cluster.clone()),
-            preference: local.and_then(|local| local.settings.as_ref()).map(|own| own.preference()).unwrap_or_default(),
-            fails_over,
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
-            tunnels: local.and_then(|local| local.tunnels.clone()),
             ..Service::new(name.clone())
         };
         Some(self.with_destinations(service))
+    }
+
+    /// Returns a service's options, restricted by the settings of the local cluster.
+    fn service_options(&self, local: Option<&LocalService>, offers: Option<&ExportsByCluster>) -> ServiceOptions {
+        let oldest_export =
+            offers.and_then(ExportsByCluster::oldest).and_then(|offer| offer.export.settings.as_deref());
+        let all_exports =
+            offers.into_iter().flat_map(ExportsByCluster::values).filter_map(|offer| offer.export.settings.as_deref());
+
+        let mut options = ServiceOptions::resolve(local, oldest_export, all_exports);
+        options.has_brownout_failover &= self.has_brownout_failover;
+        options
     }
 
     /// The virtual address of a service or an alias in the local cluster.
@@ -399,7 +402,7 @@ impl ViewSources {
         }
         // With `closes_connections`, the health check tests for a role, such as primary. A standby must not get the
         // primary's connections, even as a last resort.
-        let is_strict = local.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections);
+        let is_strict = local.options.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections);
         let probed = endpoints.iter().map(|endpoint| Endpoint {
             ready: endpoint.ready && (!is_strict || is_healthy(endpoint)),
             silent: silent(endpoint),

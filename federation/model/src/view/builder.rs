@@ -255,8 +255,9 @@ impl<'a> SourcesChange<'a> {
             touched.extend(now.exports().of_cluster(own).into_iter().flat_map(ClusterExports::keys));
         }
         if !self.same_nodes() {
-            touched
-                .extend(self.now.catalog.services.iter().filter(|(_, local)| local.fails_over).map(|(name, _)| name));
+            touched.extend(
+                self.now.catalog.services.iter().filter(|(_, local)| local.options.fails_over).map(|(name, _)| name),
+            );
         }
     }
 

@@ -8,7 +8,7 @@ use super::{RemoteBackend, Service, Steering};
 use crate::name::alias::AliasId;
 use crate::name::{ClusterName, ServiceName};
 use crate::rules::http::ServiceRoutes;
-use crate::service::{Capacity, Endpoint, Preference};
+use crate::service::{Capacity, Endpoint, Preference, ServiceOptions};
 
 /// The instances of a service that a call may reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,13 +131,13 @@ impl Service {
     /// Whether failover is enabled and every local instance is unready or terminating.
     #[must_use]
     pub fn has_failed_over(&self) -> bool {
-        self.fails_over && (self.is_terminating || !self.endpoints.iter().any(|own| own.ready))
+        self.fails_over() && (self.is_terminating || !self.endpoints.iter().any(|own| own.ready))
     }
 
     /// Whether calls to the service's ClusterIPs may currently go to other clusters.
     #[must_use]
     pub fn calls_may_leave_cluster(&self) -> bool {
-        self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::diverts_local_calls))
+        self.has_failed_over() || (self.fails_over() && self.steering().is_some_and(Steering::diverts_local_calls))
     }
 
     /// Returns the service including the remote clusters that brownout failover may use.
@@ -157,7 +157,9 @@ impl Service {
                     federated: false,
                     // Another cluster's export of the same name must not move the clients of a private service.
                     portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
-                    alternatives: self.fails_over.then(|| Arc::new(Self { exported_here: true, ..Self::clone(self) })),
+                    alternatives: self
+                        .fails_over()
+                        .then(|| Arc::new(Self { exported_here: true, ..Self::clone(self) })),
                     ..Self::clone(self)
                 })
             }
@@ -189,7 +191,8 @@ impl Service {
     #[must_use]
     pub fn only_in_cluster(&self, cluster: &ClusterName, own: &ClusterName) -> Self {
         let named = NamedCluster::new(&self.name, cluster.clone(), cluster == own, None);
-        Self { has_brownout_failover: false, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
+        let options = ServiceOptions { has_brownout_failover: false, ..self.options.clone() };
+        Self { options, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
     }
 
     /// The service as callers in `own` would see it if `lost` had no instances.
@@ -237,7 +240,11 @@ impl Service {
             self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
         Self {
             instance: Some(address),
-            has_brownout_failover: false,
+            options: ServiceOptions {
+                has_brownout_failover: false,
+                preference: Preference::None,
+                ..self.options.clone()
+            },
             alternatives: None,
             remotes: remotes
                 .map(|remote| RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() })
@@ -245,7 +252,6 @@ impl Service {
             endpoints,
             federated: false,
             routes: ServiceRoutes::default(),
-            preference: Preference::None,
             ..self.clone()
         }
     }

@@ -77,7 +77,7 @@ impl ReadinessHistory {
 /// Whether the service's calls can move to other clusters, zones or nodes.
 fn can_spill(local: &LocalService) -> bool {
     let has_preference = local.settings.as_ref().is_some_and(|settings| settings.preference() != Preference::None);
-    local.exported || local.fails_over || has_preference
+    local.exported || local.options.fails_over || has_preference
 }
 
 /// The present state of an instance.

@@ -16,8 +16,8 @@ use crate::service::selection::{
     Variant, VariantId, Variants,
 };
 use crate::service::{
-    AppProtocol, Capacity, Endpoint, ExportTo, IDENTITIES_PER_EXPORT_MAX, Preference, ReportedServer, ReportedServers,
-    ServicePort, TunnelRules,
+    AppProtocol, Capacity, Endpoint, ExportTo, IDENTITIES_PER_EXPORT_MAX, ReportedServer, ReportedServers,
+    ServiceOptions, ServicePort, TunnelRules,
 };
 
 /// The instances of a headless service.
@@ -108,19 +108,13 @@ pub struct Service {
     pub headless: Option<InstancesByCluster>,
     /// The instances of other clusters that get a virtual address here. Set only on gateways.
     pub aliased_instances: Arc<[AliasedInstance]>,
-    /// Whether a client stays with an instance (session affinity).
-    pub has_session_affinity: bool,
+    /// Its options. A subset inherits them.
+    pub options: ServiceOptions,
     /// Set if affinity uses the portable hash, on which callers in all clusters agree. The value is the local cluster's
     /// name, which is a part of its instances' hashes.
     pub portable_affinity: Option<ClusterName>,
-    /// The local instances that local clients prefer.
-    pub preference: Preference,
-    /// Whether calls for the local instances go to other clusters while none of these is ready.
-    pub fails_over: bool,
     /// Whether failover is enabled and the last ready local instances are terminating.
     pub is_terminating: bool,
-    /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
-    pub has_brownout_failover: bool,
     /// The unrestricted service, if this copy has only the local instances and failover is enabled. Only brownout
     /// failover uses it.
     pub alternatives: Option<Arc<Self>>,
@@ -128,8 +122,6 @@ pub struct Service {
     pub steering: Option<Arc<Steering>>,
     /// The cached copy of the service for [`Extent::Diverted`].
     pub diverted: DerivedService,
-    /// The rules for opaque TCP connections and CONNECT tunnels to local instances; `None` for the defaults.
-    pub tunnels: Option<Arc<TunnelRules>>,
     /// Set if this is a subset of a service.
     pub subset: Option<Label>,
     /// The service as calls to each of its subsets see it.
@@ -162,16 +154,12 @@ impl Service {
             consumer_traffic: Arc::default(),
             headless: None,
             aliased_instances: Arc::default(),
-            has_session_affinity: false,
+            options: ServiceOptions::default(),
             portable_affinity: None,
-            preference: Preference::None,
-            fails_over: false,
             is_terminating: false,
-            has_brownout_failover: true,
             alternatives: None,
             steering: None,
             diverted: DerivedService::default(),
-            tunnels: None,
             subset: None,
             subsets: Arc::default(),
         }
@@ -180,32 +168,33 @@ impl Service {
     /// The service with these subsets.
     #[must_use]
     pub fn with_subsets(self, subsets: &BTreeMap<Label, Members>) -> Self {
-        let subset = |(name, members): (&Label, &Members)| {
-            let is_in = |endpoint: &&Endpoint| members.addresses.contains(&endpoint.address);
-            let endpoints: Arc<[Endpoint]> = self.endpoints.iter().filter(is_in).cloned().collect();
-            let part = Self {
-                subset: Some(name.clone()),
-                ports: self.ports.clone(),
-                contested_ports: self.contested_ports.clone(),
-                steering: self.steering.clone(),
-                in_transition: self.in_transition.clone(),
-                is_terminating: self.is_terminating,
-                has_brownout_failover: self.has_brownout_failover,
-                remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
-                traffic: members.traffic.clone(),
-                has_session_affinity: self.has_session_affinity,
-                portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
-                preference: self.preference,
-                // A version that the local cluster does not run must be served by another cluster.
-                fails_over: self.fails_over || (self.exported_here && endpoints.is_empty()),
-                tunnels: self.tunnels.clone(),
-                endpoints,
-                ..Self::new(self.name.clone())
-            };
-            (name.clone(), Arc::new(part))
-        };
-        let subsets = Arc::new(subsets.iter().map(subset).collect());
+        let subsets = subsets.iter().map(|(name, members)| (name.clone(), Arc::new(self.for_subset(name, members))));
+        let subsets = Arc::new(subsets.collect());
         Self { subsets, ..self }
+    }
+
+    fn for_subset(&self, name: &Label, members: &Members) -> Self {
+        let is_member = |endpoint: &&Endpoint| members.addresses.contains(&endpoint.address);
+        let endpoints: Arc<[Endpoint]> = self.endpoints.iter().filter(is_member).cloned().collect();
+
+        // A version that the local cluster does not run must be served by another cluster.
+        let mut options = self.options.clone();
+        options.local.fails_over |= self.exported_here && endpoints.is_empty();
+
+        Self {
+            subset: Some(name.clone()),
+            ports: self.ports.clone(),
+            contested_ports: self.contested_ports.clone(),
+            steering: self.steering.clone(),
+            in_transition: self.in_transition.clone(),
+            is_terminating: self.is_terminating,
+            remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
+            traffic: members.traffic.clone(),
+            portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
+            options,
+            endpoints,
+            ..Self::new(self.name.clone())
+        }
     }
 
     /// The service as the clients in `namespace` see it; `None` if all see the same.
@@ -384,22 +373,32 @@ impl Service {
             || self.endpoints.iter().any(|endpoint| endpoint.address == address && !endpoint.unconfirmed)
     }
 
+    /// Whether calls for the local instances go to other clusters while none of these is ready.
+    #[must_use]
+    pub fn fails_over(&self) -> bool {
+        self.options.local.fails_over
+    }
+
+    pub(super) fn tunnel_rules(&self) -> Option<&TunnelRules> {
+        self.options.local.tunnels.as_deref()
+    }
+
     /// Whether the local Service's `appProtocol` for `port` is HTTP.
     #[must_use]
     pub fn is_http_only(&self, port: u16) -> bool {
-        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.http_only.contains(&port))
+        self.tunnel_rules().is_some_and(|tunnels| tunnels.http_only.contains(&port))
     }
 
     /// Whether the local Service is marked as a forward proxy.
     #[must_use]
     pub fn is_forward_proxy(&self) -> bool {
-        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.is_forward_proxy)
+        self.tunnel_rules().is_some_and(|tunnels| tunnels.is_forward_proxy)
     }
 
     /// Whether connections to a local instance are closed when the instance is removed from the service.
     #[must_use]
     pub fn closes_connections(&self) -> bool {
-        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections)
+        self.tunnel_rules().is_some_and(|tunnels| tunnels.closes_connections)
     }
 
     /// The local instances at `address`: one, unless several processes there serve the same port of the service.
@@ -444,7 +443,7 @@ impl Service {
     /// Whether the Service or the traffic policy keeps the clients of this port at one instance.
     #[must_use]
     pub fn has_affinity(&self, port: u16) -> bool {
-        self.has_session_affinity || self.traffic_policy(port).affinity.is_some()
+        self.options.has_session_affinity || self.traffic_policy(port).affinity.is_some()
     }
 
     /// The weights by which requests to this port are divided among localities. Empty for calls to one cluster,

@@ -253,7 +253,7 @@ fn calls_to_a_cluster_ip_leave_the_cluster_only_if_the_service_says_so_and_nobod
     for (fails_over, ready, elsewhere) in [(true, false, true), (true, true, false), (false, false, false)] {
         world.runs("shop/reviews", true, &[Endpoint { ready, ..endpoint(10) }]);
         let name = service("shop/reviews");
-        world.catalog.services.get_mut(&name).expect("it runs").fails_over = fails_over;
+        world.catalog.services.get_mut(&name).expect("it runs").options.fails_over = fails_over;
         let reviews = service_of(&world.build(), "shop/reviews").for_extent(Extent::Cluster);
         assert_eq!(!reviews.remotes.is_empty(), elsewhere, "{fails_over} {ready}");
     }
@@ -405,7 +405,7 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
         let every = std::time::Duration::from_secs(1);
         local.health =
             Some(Arc::new(HealthCheck { path: Some(path.to_owned()), port: None, every, healthy: 2, unhealthy: 3 }));
-        local.tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
+        local.options.tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
         [21, 22].map(|host| (local.health_check_key(&service(name), &endpoint(host)).expect("a check"), ()))
     };
     let [primary, _] = check(&mut world, "shop/db", "/primary", true);

@@ -15,7 +15,7 @@ use isthmus_model::rules::subsets::SUBSETS_MAX;
 use isthmus_model::service::selection::{VARIANTS_PER_SERVICE_MAX, VariantId};
 use isthmus_model::service::{
     AppProtocol, Capacity, ClusterTrust, ENDPOINTS_PER_SERVICE_MAX, Endpoint, IDENTITIES_PER_EXPORT_MAX,
-    PORTS_PER_SERVICE_MAX, Preference, ServicePort, TunnelRules,
+    PORTS_PER_SERVICE_MAX, ServicePort,
 };
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
@@ -24,7 +24,9 @@ use isthmus_model::view::{
     GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
 };
 
-use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, routes, steering, traffic};
+use super::{
+    CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, options, routes, steering, traffic,
+};
 use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
 
@@ -162,38 +164,18 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         routes: routes::decode(&record.routes)?,
         cluster_ips: cluster_ips.into(),
         headless: record.headless.as_ref().map(headless).transpose()?,
-        has_session_affinity: record.has_session_affinity,
         portable_affinity: record.has_portable_affinity.then(|| site.cluster.clone()),
-        preference: match control::Preference::try_from(record.preference) {
-            // An unknown preference from a later release is safe to ignore.
-            Ok(control::Preference::None) | Err(_) => Preference::None,
-            Ok(control::Preference::Zone) => Preference::Zone,
-            Ok(control::Preference::Node) => Preference::Node,
-            Ok(control::Preference::OnlyNode) => Preference::OnlyNode,
-        },
-        fails_over: record.fails_over,
         is_terminating: record.is_terminating,
         is_private: record.is_private,
-        has_brownout_failover: record.has_brownout_failover,
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named_clusters(&name, &record.named_clusters)?,
-        tunnels: tunnel_rules(record)?,
+        options: options::decode(record)?,
         ..Service::new(name)
     };
     field::count("services.subsets", record.subsets.len(), SUBSETS_MAX)?;
     let subsets = record.subsets.iter().map(subset).collect::<Result<BTreeMap<Label, Members>, WireError>>()?;
     Ok(service.with_subsets(&subsets))
-}
-
-fn tunnel_rules(record: &control::Service) -> Result<Option<Arc<TunnelRules>>, WireError> {
-    let http_only = record.http_only.iter().map(|port| field::port("services.http_only", *port));
-    let rules = TunnelRules {
-        http_only: http_only.collect::<Result<_, _>>()?,
-        is_forward_proxy: record.is_forward_proxy,
-        closes_connections: record.closes_connections,
-    };
-    Ok((rules != TunnelRules::default()).then(|| Arc::new(rules)))
 }
 
 fn headless(record: &control::Headless) -> Result<InstancesByCluster, WireError> {

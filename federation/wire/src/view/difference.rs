@@ -249,11 +249,10 @@ fn same(a: &Service, b: &Service) -> bool {
             && a.sidecars == b.sidecars
     };
     (a.vip, a.federated, a.exported_here, a.is_private) == (b.vip, b.federated, b.exported_here, b.is_private)
-        && (a.has_session_affinity, a.preference, a.fails_over) == (b.has_session_affinity, b.preference, b.fails_over)
-        && (&a.ports, &a.contested_ports, a.has_brownout_failover)
-            == (&b.ports, &b.contested_ports, b.has_brownout_failover)
+        && a.options == b.options
+        && (&a.ports, &a.contested_ports) == (&b.ports, &b.contested_ports)
         && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
-        && (&a.tunnels, &a.export_to) == (&b.tunnels, &b.export_to)
+        && a.export_to == b.export_to
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
         && a.routes == b.routes
         && a.portable_affinity == b.portable_affinity

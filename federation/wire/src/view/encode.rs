@@ -6,11 +6,11 @@ use isthmus_model::health::{Reach, ReplicaFreshness};
 use isthmus_model::name::Label;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::selection::VariantId;
-use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, Preference, ServicePort};
+use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, ServicePort};
 use isthmus_model::view::{GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::RemoteClusters;
-use super::{export_to, routes, steering, traffic};
+use super::{export_to, options, routes, steering, traffic};
 use crate::{control, instances, sidecars};
 
 pub(super) fn clusters(clusters: &RemoteClusters) -> control::Clusters {
@@ -81,26 +81,14 @@ pub(super) fn service(service: &Service) -> control::Service {
         routes: routes::encode(&service.routes),
         cluster_ips: service.cluster_ips.addresses.iter().map(ToString::to_string).collect(),
         headless: service.headless.as_ref().map(headless),
-        has_session_affinity: service.has_session_affinity,
         has_portable_affinity: service.portable_affinity.is_some(),
-        preference: match service.preference {
-            Preference::None => control::Preference::None,
-            Preference::Zone => control::Preference::Zone,
-            Preference::Node => control::Preference::Node,
-            Preference::OnlyNode => control::Preference::OnlyNode,
-        }
-        .into(),
-        fails_over: service.fails_over,
         is_terminating: service.is_terminating,
         contested_ports: service.contested_ports.iter().copied().map(u32::from).collect(),
         steering: service.steering.as_deref().map(steering::encode),
         named_clusters: service.named_clusters.iter().map(steering::encode_named_cluster).collect(),
-        http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
-        is_forward_proxy: service.is_forward_proxy(),
         is_private: service.is_private,
-        has_brownout_failover: service.has_brownout_failover,
-        closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
+        ..options::encode(&service.options)
     }
 }
 

@@ -18,7 +18,7 @@ use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::rules::traffic::{Affinity, LocalityShare, TrafficPolicy};
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::service::selection::{SidecarGroup, SidecarId, VariantId};
-use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort, TrafficClaim};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServiceOptions, ServicePort, TrafficClaim};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
@@ -37,7 +37,7 @@ type Clusters = isthmus_model::value::map::OrdMap<ClusterName, Arc<RemoteCluster
 
 const OWN_ADDRESS: [u8; 4] = [127, 1, 0, 1];
 
-fn site() -> Site {
+pub(super) fn site() -> Site {
     let valid = "valid";
     Site {
         federation: "acme.mesh".parse().expect(valid),
@@ -46,12 +46,12 @@ fn site() -> Site {
     }
 }
 
-fn start() -> View {
+pub(super) fn start() -> View {
     let coverage = Coverage::Partial { absent: HashSet::new(), absent_addresses: HashSet::new() };
     View::empty(site(), coverage)
 }
 
-fn service_name(number: u8) -> ServiceName {
+pub(super) fn service_name(number: u8) -> ServiceName {
     format!("shop/s{number}").parse().expect("valid")
 }
 
@@ -187,6 +187,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
             let subsets = subsets.into_iter().map(|(name, subset)| (name.parse().expect("valid"), subset)).collect();
             let (name, vip) = (service_name(0), federated.then(|| [0, 0, 0, 0].into()));
             let endpoints = endpoints.into();
+            let preference = if has_session_affinity { Preference::OnlyNode } else { Preference::Zone };
             let service = Service {
                 vip,
                 ports,
@@ -196,9 +197,8 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
                 traffic,
                 routes,
                 headless,
-                has_session_affinity,
+                options: ServiceOptions { has_session_affinity, preference, ..ServiceOptions::default() },
                 portable_affinity: exported_here.then(|| site().cluster),
-                preference: if has_session_affinity { Preference::OnlyNode } else { Preference::Zone },
                 ..Service::new(name)
             };
             (service.with_subsets(&subsets), remotes)
@@ -218,8 +218,13 @@ fn add_steering(service: &mut Service, shift: u8) {
     };
     let (own, others) = (service.exported_here.then(ClusterSteering::default), steered().map(standing).collect());
     let standby_after = service.exported_here.then_some(std::time::Duration::from_millis(1_500));
-    let steering =
-        Steering { own, others, standby_after, prefers_local: service.has_session_affinity, ..Steering::default() };
+    let steering = Steering {
+        own,
+        others,
+        standby_after,
+        prefers_local: service.options.has_session_affinity,
+        ..Steering::default()
+    };
     service.named_clusters =
         steered().map(|remote| NamedCluster::new(&service.name, remote.cluster.name.clone(), false, None)).collect();
     service.is_private = !service.exported_here && !service.endpoints.is_empty();
@@ -419,7 +424,7 @@ fn two_services(reach: Reach) -> View {
     View { generation: 7, clusters, ..start() }.with_services(services)
 }
 
-fn asking(numbers: &[u8]) -> Asked {
+pub(super) fn asking(numbers: &[u8]) -> Asked {
     Asked { services: numbers.iter().copied().map(service_name).collect(), ..Asked::default() }
 }
 

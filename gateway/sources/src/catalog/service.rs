@@ -125,9 +125,8 @@ impl ServiceObjects<'_> {
             cluster_ips: record.cluster_ips.clone(),
             settings: self.settings(record, mismatches),
             hostnames,
-            fails_over: record.fails_over,
+            options: record.options.clone(),
             health: record.health.clone(),
-            tunnels: record.tunnels.clone(),
         })
     }
 

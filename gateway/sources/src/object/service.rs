@@ -7,8 +7,8 @@ use std::sync::Arc;
 use isthmus_model::name::LABEL_LEN_MAX;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
 use isthmus_model::service::{
-    AppProtocol, HealthCheck, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, TransportProtocol,
-    TunnelRules,
+    AppProtocol, HealthCheck, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings,
+    TransportProtocol, TunnelRules,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -47,14 +47,12 @@ pub(crate) struct ServiceRecord {
     pub(crate) cluster_ips: Arc<[IpAddr]>,
     /// The settings that also apply to the Service's imports in other clusters.
     pub(crate) settings: ServiceSettings,
-    /// Whether calls to the ClusterIPs fail over to other clusters while no instance is ready.
-    pub(crate) fails_over: bool,
+    /// The options that apply only to this cluster.
+    pub(crate) options: LocalOptions,
     /// The pod labels by which other clusters select subsets.
     pub(crate) subset_labels: Vec<String>,
     /// The health check of the instances.
     pub(crate) health: Option<Arc<HealthCheck>>,
-    /// The rules for opaque traffic to the instances, such as TCP connections and CONNECT tunnels.
-    pub(crate) tunnels: Option<Arc<TunnelRules>>,
 }
 
 /// Validates the fields of a Service that are used, by the rules of the API server.
@@ -114,15 +112,15 @@ pub(crate) fn convert(
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
+    let options = LocalOptions { fails_over, tunnels: tunnel_rules(given, &ports, annotations, warnings) };
     Ok(ServiceRecord {
-        tunnels: tunnel_rules(given, &ports, annotations, warnings),
         ports,
         targets: targets(spec),
         labels,
         pod_labels,
         cluster_ips: Arc::default(),
         settings,
-        fails_over,
+        options,
         subset_labels,
         health,
     })

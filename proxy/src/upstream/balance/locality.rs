@@ -256,7 +256,7 @@ impl PortBalancer {
         now: Instant,
         fits: impl Fn(&UpstreamKey) -> bool,
     ) -> Option<Pick> {
-        plan(service, port, self.place.by(service.preference), &fits).levels.into_iter().find_map(|level| {
+        plan(service, port, self.place.by(service.options.preference), &fits).levels.into_iter().find_map(|level| {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
             let (policy, candidate) = (service.traffic_policy(port), self.new_candidate(&destination, port, now));

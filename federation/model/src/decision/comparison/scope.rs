@@ -17,9 +17,9 @@ const RECEIVERS_MAX: usize = 4;
 pub fn service_to_compare(service: &Service, port: u16) -> Option<&Service> {
     let whole = service.with_alternatives();
     let policy = whole.traffic_policy(port);
-    let is_compared = whole.has_brownout_failover
+    let is_compared = whole.options.has_brownout_failover
         && whole.remotes.len() + usize::from(!whole.endpoints.is_empty()) > 1
-        && !(whole.has_session_affinity || policy.affinity.is_some() || policy.outliers.is_stated)
+        && !(whole.options.has_session_affinity || policy.affinity.is_some() || policy.outliers.is_stated)
         && whole.locality_shares(port).len() < 2
         && !traffic_claims(whole, port).any(|claim| matches!(claim, TrafficClaim::Share(_)));
     is_compared.then_some(whole)

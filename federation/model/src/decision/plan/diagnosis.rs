@@ -68,7 +68,7 @@ pub fn why_no_instance(called: &Service, whole: &Service) -> String {
     let elsewhere = whole.remotes.iter().filter(|remote| remote.capacity.ready > 0);
     let having: Vec<&str> = here.into_iter().chain(elsewhere.map(|remote| remote.cluster.name.as_str())).collect();
     let having = having.join(", ");
-    if called.preference == Preference::OnlyNode {
+    if called.options.preference == Preference::OnlyNode {
         format!("no instance of {name} is ready on this node")
     } else if let Some(subset) = &called.subset {
         format!("no instance of {name} is ready in the subset {subset}")

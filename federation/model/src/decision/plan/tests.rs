@@ -252,11 +252,11 @@ fn near_instances_come_first_where_a_service_prefers_them() {
     let placed =
         endpoints.map(|(at, endpoint)| Endpoint { place: Some(["a", "b"][at % 2].into()), ..endpoint.clone() });
     service.endpoints = placed.collect();
-    service.preference = Preference::Zone;
+    service.options.preference = Preference::Zone;
     let shares_at = |service: &Service, here| shares(&super::plan(service, PORT, here, all_usable));
     assert_eq!(shares_at(&service, Some("a")), [(SamePlace, 1_000), (SameCluster, 0), (OtherRegion, 0)]);
     assert_eq!(shares_at(&service, Some("c")), [(SameCluster, 1_000), (OtherRegion, 0)]);
-    service.preference = Preference::OnlyNode;
+    service.options.preference = Preference::OnlyNode;
     assert_eq!(shares_at(&service, Some("a")), [(SamePlace, 1_000)]);
     assert_eq!(shares_at(&service, Some("c")), []);
     assert_eq!(shares_at(&service, None), [(SameCluster, 1_000), (OtherRegion, 0)], "the client's node is not known");
@@ -373,7 +373,8 @@ fn sidecars_are_reached_through_a_gateway_that_works() {
 fn a_service_that_keeps_its_clients_names_few_sidecars() {
     let of = |sidecars: u32| {
         let backend = with_sidecars(remote(1, OtherRegion, &[Up], sidecars, sidecars), sidecars.into(), 0);
-        let service = Service { has_session_affinity: true, ..service(0, 0, vec![backend]) };
+        let mut service = service(0, 0, vec![backend]);
+        service.options.has_session_affinity = true;
         selections(&plan(&service, PORT, all_usable)).len()
     };
     assert_eq!((of(16), of(17)), (16, 1));

@@ -148,7 +148,7 @@ impl OpenDestinations<'_> {
                 self.pick_portable(service, call, &TriedDestinations::default(), now)
             }
             Some(key) => traffic.pick_for(service, port, key, now),
-            None if service.has_session_affinity => {
+            None if service.options.has_session_affinity => {
                 traffic.pick_for(service, port, call.client.ok_or(balancer.own_client), now)
             }
             None => None,
@@ -176,7 +176,8 @@ impl OpenDestinations<'_> {
         tried: &TriedDestinations,
         now: Instant,
     ) -> Option<Pick> {
-        let by_address = || service.has_session_affinity.then(|| self.all.balancer.portable_client_key(call.client));
+        let by_address =
+            || service.options.has_session_affinity.then(|| self.all.balancer.portable_client_key(call.client));
         self.all.traffic.pick_portable(service, self.all.port, call.affinity.or_else(by_address)?, tried, now)
     }
 

@@ -15,6 +15,12 @@ use crate::upstream::session::SessionPool;
 
 const REFUSED: (Delivery, Duration) = (Delivery::NotDelivered, Duration::ZERO);
 
+fn service_with_affinity(endpoints: u8) -> Arc<Service> {
+    let mut service = service(endpoints);
+    Arc::make_mut(&mut service).options.has_session_affinity = true;
+    service
+}
+
 fn empty_view() -> Arc<View> {
     let site = Site {
         federation: "acme.mesh".parse().expect("valid"),
@@ -54,8 +60,7 @@ async fn run_failing_get(
 
 #[tokio::test(start_paused = true)]
 async fn client_affinity_always_picks_the_same_instance() {
-    let (service, balancer) =
-        (Arc::new(Service { has_session_affinity: true, ..Service::clone(&service(5)) }), balancer());
+    let (service, balancer) = (service_with_affinity(5), balancer());
     let first = async || run_failing_get(&service, &balancer, None, |_| REFUSED).await.0[0];
     for _ in 0..20 {
         assert_eq!(first().await, first().await);
@@ -145,8 +150,7 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
-    let (service, balancer, view) =
-        (&Arc::new(Service { has_session_affinity: true, ..Service::clone(&service(2)) }), &balancer(), empty_view());
+    let (service, balancer, view) = (&service_with_affinity(2), &balancer(), empty_view());
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| None);
     for (is_dry_run, ending) in [(true, AttemptOutcome::Grpc(0)), (false, AttemptOutcome::Grpc(13))].repeat(5) {

@@ -157,7 +157,7 @@ impl PortBalancer {
             usable || (is_within_cluster && target.is_ejected_for_errors(now))
         };
         let plan_for = |service: &Service| {
-            plan(service, port, self.place.by(service.preference), |key| {
+            plan(service, port, self.place.by(service.options.preference), |key| {
                 is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
             })
         };

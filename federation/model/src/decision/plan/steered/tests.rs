@@ -139,8 +139,8 @@ fn destination_rule_overrides_export_priorities_but_not_evacuation() {
 
 #[test]
 fn remote_share_grows_to_offset_calls_that_bypass_the_gateway() {
-    let mut service =
-        Service { fails_over: true, ..steered_service([share(90), UNSTEERED, UNSTEERED, share(10)], ALL_READY) };
+    let mut service = steered_service([share(90), UNSTEERED, UNSTEERED, share(10)], ALL_READY);
+    service.options.local.fails_over = true;
     Arc::make_mut(service.steering.as_mut().expect("steered")).gateway_count = 4;
     assert_eq!(shares(&Arc::new(service).for_extent(Extent::Diverted)), [800, 0, 0, 200], "it gets half of the calls");
 }

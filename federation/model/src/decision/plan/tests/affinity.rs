@@ -56,7 +56,8 @@ fn seen_from(caller: u8, exports: &[TestExport]) -> Service {
     }
     let is_steered = exports.iter().any(|export| export.steering != ClusterSteering::default());
     let steering = is_steered.then(|| Arc::new(steering));
-    Service { has_session_affinity: true, portable_affinity: Some(cluster(caller)), steering, ..seen }
+    seen.options.has_session_affinity = true;
+    Service { portable_affinity: Some(cluster(caller)), steering, ..seen }
 }
 
 fn mapping(caller: u8, exports: &[TestExport]) -> Vec<KeyOwner> {

@@ -1,0 +1,128 @@
+//! The options that a Service's annotations and fields set for data planes.
+//!
+//! An option that applies only to its own cluster is a field of [`LocalOptions`]. One that other clusters must follow
+//! is exported in [`ServiceSettings`], and [`ServiceOptions::resolve`] combines the clusters' values. The code between
+//! the parser and the sidecar copies and compares these structs as a whole.
+
+use std::collections::BTreeSet;
+use std::ops::Not;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LocalService, Preference, ServiceSettings};
+
+/// The options of a service in a view.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceOptions {
+    /// The options of the local cluster's Service; the defaults if it has none.
+    pub local: LocalOptions,
+    /// Whether a client stays with an instance (session affinity).
+    pub has_session_affinity: bool,
+    /// The local instances that local clients prefer.
+    pub preference: Preference,
+    /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
+    pub has_brownout_failover: bool,
+}
+
+impl Default for ServiceOptions {
+    fn default() -> Self {
+        Self {
+            local: LocalOptions::default(),
+            has_session_affinity: false,
+            preference: Preference::None,
+            has_brownout_failover: true,
+        }
+    }
+}
+
+impl ServiceOptions {
+    /// Combines the `local` Service with the settings of the `oldest_export` and of `all_exports`.
+    pub(crate) fn resolve<'a>(
+        local: Option<&'a LocalService>,
+        oldest_export: Option<&'a ServiceSettings>,
+        all_exports: impl Iterator<Item = &'a ServiceSettings>,
+    ) -> Self {
+        let local_settings = local.and_then(|local| local.settings.as_deref());
+        // A cluster without the Service follows the oldest export (KEP-1645).
+        let effective_settings = if local.is_some() { local_settings } else { oldest_export };
+        let mut all_settings = all_exports.chain(local_settings);
+
+        Self {
+            local: local.map(|local| local.options.clone()).unwrap_or_default(),
+            has_session_affinity: effective_settings.is_some_and(|settings| settings.affinity_secs.is_some()),
+            preference: local_settings.map(ServiceSettings::preference).unwrap_or_default(),
+            has_brownout_failover: !all_settings.any(ServiceSettings::disables_brownout_failover),
+        }
+    }
+}
+
+/// The options of a Service that are not exported to other clusters.
+///
+/// The saved catalog has these fields among those of [`LocalService`], and omits defaults. serde cannot read a map with
+/// integer keys from such a flattened struct.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalOptions {
+    /// Whether calls to the ClusterIPs go to other clusters while no local instance is ready.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub fails_over: bool,
+    /// The rules for opaque TCP connections and CONNECT tunnels to the instances; `None` for the defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tunnels: Option<Arc<TunnelRules>>,
+}
+
+/// A Service's rules for opaque TCP connections and CONNECT tunnels.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelRules {
+    /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but `appProtocol` guarantees to the
+    /// application that the mesh has inspected every request.
+    pub http_only: BTreeSet<u16>,
+    /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
+    pub is_forward_proxy: bool,
+    /// Whether connections to an instance are closed when the instance is removed from the service.
+    #[serde(default)]
+    pub closes_connections: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read_and_check_round_trip(saved: &Value) -> LocalService {
+        let service: LocalService = serde_json::from_str(&saved.to_string()).expect("a service");
+        assert_eq!(serde_json::to_value(&service).expect("JSON"), *saved);
+        service
+    }
+
+    #[test]
+    fn saved_options_keep_the_format_of_version_0_4_0() {
+        let saved = json!({
+            "ports": [{"name": null, "port": 80, "protocol": "http"}],
+            "endpoints": [{
+                "address": "10.0.0.1",
+                "ports": {"80": 8080},
+                "sidecar_port": null,
+                "workload": "shop/web",
+                "ready": true,
+            }],
+            "exported": true,
+            "fails_over": true,
+            "tunnels": {"http_only": [80], "is_forward_proxy": true, "closes_connections": true},
+        });
+
+        let options = read_and_check_round_trip(&saved).options;
+
+        assert!(options.fails_over);
+        let rules = TunnelRules { http_only: BTreeSet::from([80]), is_forward_proxy: true, closes_connections: true };
+        assert_eq!(options.tunnels.as_deref(), Some(&rules));
+    }
+
+    #[test]
+    fn default_options_are_not_saved() {
+        let saved = json!({"ports": [], "endpoints": [], "exported": false});
+        assert_eq!(read_and_check_round_trip(&saved), LocalService::default());
+    }
+}
