@@ -67,15 +67,17 @@ pub fn full_update(offered: &ExportedHealth) -> HealthUpdate {
 /// skipped.
 #[must_use]
 pub fn delta_update(from: &ExportedHealth, to: &ExportedHealth) -> Option<HealthUpdate> {
+    let ExportedHealth { services, instances, variants, sidecars, servers } = from;
+
     let mut update = heartbeat();
-    for item in from.instances.diff(&to.instances) {
+    for item in instances.diff(&to.instances) {
         let (name, instances) = match item {
             DiffItem::Add(name, instances) | DiffItem::Update { new: (name, instances), .. } => (name, &**instances),
             DiffItem::Remove(name, _) => (name, &[][..]),
         };
         update.instances.push(ServiceInstances { service: name.to_string(), instances: instances::encode(instances) });
     }
-    for item in from.variants.diff(&to.variants) {
+    for item in variants.diff(&to.variants) {
         let (name, variants) = match item {
             DiffItem::Add(name, variants) | DiffItem::Update { new: (name, variants), .. } => (name, &**variants),
             DiffItem::Remove(name, _) => (name, &[][..]),
@@ -87,14 +89,14 @@ pub fn delta_update(from: &ExportedHealth, to: &ExportedHealth) -> Option<Health
         });
         update.variants.push(ServiceVariants { service: name.to_string(), variants: variants.collect() });
     }
-    for item in from.sidecars.diff(&to.sidecars) {
+    for item in sidecars.diff(&to.sidecars) {
         let (name, groups) = match item {
             DiffItem::Add(name, groups) | DiffItem::Update { new: (name, groups), .. } => (name, &**groups),
             DiffItem::Remove(name, _) => (name, &[][..]),
         };
         update.sidecars.push(ServiceSidecars { service: name.to_string(), groups: sidecars::encode(groups) });
     }
-    let changed = from.services.diff(&to.services).map(key).chain(from.servers.diff(&to.servers).map(key));
+    let changed = services.diff(&to.services).map(key).chain(servers.diff(&to.servers).map(key));
     for name in BTreeSet::from_iter(changed) {
         let servers = to.servers.get(name).map(|servers| &**servers).unwrap_or_default();
         match to.services.get(name) {

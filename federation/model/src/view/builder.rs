@@ -14,6 +14,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{RemoteCluster, Service, View, ViewSources, names_at};
+use crate::catalog::LocalCatalog;
 use crate::health::PeerHealth;
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::registry::exports::ClusterExports;
@@ -88,35 +89,7 @@ impl<'a> SourcesChange<'a> {
             draining: registry.draining_since(&site.cluster),
             ..self.view.clone()
         };
-        let (before, now) = (&self.before.catalog, &self.now.catalog);
-        if !before.routes.ptr_eq(&now.routes) {
-            next.routes = self.now.ingress_routes();
-        }
-        if !before.routes.ptr_eq(&now.routes)
-            || !before.gateways.ptr_eq(&now.gateways)
-            || before.ingress_services != now.ingress_services
-        {
-            next.ingress_ports = super::ingress::ingress_ports(now);
-        }
-        if !self.before.catalog.outside.ptr_eq(&self.now.catalog.outside) {
-            let (outside, by_namespace) = external::hosts_by_client_namespace(&self.now.catalog.outside);
-            (next.outside, next.outside_by_namespace) = (outside, Arc::new(by_namespace));
-        }
-        if !self.before.catalog.egress.ptr_eq(&self.now.catalog.egress) {
-            next.egress_policies = self.now.catalog.egress.clone();
-        }
-        if !self.before.catalog.authorizations.ptr_eq(&self.now.catalog.authorizations) {
-            next.authorizations = self.now.catalog.authorizations.clone();
-        }
-        if !self.before.catalog.authentications.ptr_eq(&self.now.catalog.authentications) {
-            next.authentications = self.now.catalog.authentications.clone();
-        }
-        if !self.before.catalog.telemetry.ptr_eq(&self.now.catalog.telemetry) {
-            next.telemetry = self.now.catalog.telemetry.clone();
-        }
-        if !self.before.catalog.plugins.ptr_eq(&self.now.catalog.plugins) {
-            next.plugins = self.now.catalog.plugins.clone();
-        }
+        self.update_rules(&mut next);
         if !self.same_nodes() {
             next.control_ports = reuse_if_equal(&self.view.control_ports, self.now.control_ports());
         }
@@ -129,6 +102,64 @@ impl<'a> SourcesChange<'a> {
         }
         next.generation += 1;
         Some(next)
+    }
+
+    /// Updates the parts of the view that come from the catalog's rules, and belong to no service. The pattern has no
+    /// `..`, so that a new field of the catalog cannot be forgotten.
+    fn update_rules(&self, next: &mut View) {
+        let before = &self.before.catalog;
+        let LocalCatalog {
+            routes,
+            gateways,
+            ingress_services,
+            outside,
+            egress,
+            authorizations,
+            authentications,
+            telemetry,
+            plugins,
+            // `affected_services` compares these, and `next` copies the freshness.
+            services: _,
+            traffic: _,
+            subsets: _,
+            consumer_traffic: _,
+            imports: _,
+            freshness: _,
+            // The view does not depend on these.
+            pull_secrets: _,
+            named_localities: _,
+            is_ingress_shared: _,
+        } = &*self.now.catalog;
+
+        if !before.routes.ptr_eq(routes) {
+            next.routes = self.now.ingress_routes();
+        }
+        if !before.routes.ptr_eq(routes)
+            || !before.gateways.ptr_eq(gateways)
+            || before.ingress_services != *ingress_services
+        {
+            next.ingress_ports = super::ingress::ingress_ports(&self.now.catalog);
+        }
+        if !before.outside.ptr_eq(outside) {
+            let (for_all, by_namespace) = external::hosts_by_client_namespace(outside);
+            next.outside = for_all;
+            next.outside_by_namespace = Arc::new(by_namespace);
+        }
+        if !before.egress.ptr_eq(egress) {
+            next.egress_policies = egress.clone();
+        }
+        if !before.authorizations.ptr_eq(authorizations) {
+            next.authorizations = authorizations.clone();
+        }
+        if !before.authentications.ptr_eq(authentications) {
+            next.authentications = authentications.clone();
+        }
+        if !before.telemetry.ptr_eq(telemetry) {
+            next.telemetry = telemetry.clone();
+        }
+        if !before.plugins.ptr_eq(plugins) {
+            next.plugins = plugins.clone();
+        }
     }
 
     fn same_nodes(&self) -> bool {

@@ -21,7 +21,8 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
-    GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
+    DerivedService, GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service,
+    Site,
 };
 
 use super::{
@@ -171,7 +172,20 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named_clusters(&name, &record.named_clusters)?,
         options: options::decode(record)?,
-        ..Service::new(name)
+        name,
+        // `with_subsets` builds these below.
+        subsets: Arc::default(),
+        // Only gateways use these.
+        in_transition: Vec::new(),
+        consumer_routes: Arc::default(),
+        consumer_traffic: Arc::default(),
+        aliased_instances: Arc::default(),
+        // Only the copies that a data plane derives use these.
+        instance: None,
+        alias: None,
+        alternatives: None,
+        diverted: DerivedService::default(),
+        subset: None,
     };
     field::count("services.subsets", record.subsets.len(), SUBSETS_MAX)?;
     let subsets = record.subsets.iter().map(subset).collect::<Result<BTreeMap<Label, Members>, WireError>>()?;

@@ -199,31 +199,69 @@ fn absent(view: &View) -> (Option<&HashSet<ServiceName>>, Option<&HashSet<IpAddr
     }
 }
 
+/// Returns the update from `from` to `to`. The pattern has no `..`, so that a new field cannot be forgotten.
 fn message(from: &View, to: &View) -> Option<control::Update> {
+    let View {
+        generation,
+        control_ports,
+        clusters,
+        unimported,
+        agreement,
+        outside,
+        egress,
+        authorizations,
+        forwarders,
+        authentications,
+        plugins,
+        // `roots_changed`, `changed` and `absent` compare these. The epoch is sent with the roots.
+        roots: _,
+        denied: _,
+        epoch: _,
+        services: _,
+        coverage: _,
+        // The site is fixed for a stream, and a sidecar builds its own index of addresses.
+        site: _,
+        vips: _,
+        // Only gateways use these.
+        local_instances: _,
+        remote_instances: _,
+        aliased_services: _,
+        has_flat_network: _,
+        offered: _,
+        offered_instances: _,
+        offered_variants: _,
+        offered_sidecars: _,
+        offered_servers: _,
+        catalog: _,
+        routes: _,
+        ingress_ports: _,
+        outside_by_namespace: _,
+        egress_policies: _,
+        telemetry: _,
+        draining: _,
+        is_evacuated: _,
+    } = to;
     let (from_absent, from_absent_addresses) = absent(from);
     let (to_absent, to_absent_addresses) = absent(to);
+
     let update = control::Update {
         generation: 0,
-        clusters: (from.clusters != to.clusters).then(|| encode::clusters(&to.clusters)),
+        clusters: (from.clusters != *clusters).then(|| encode::clusters(clusters)),
         roots: roots_changed(from, to).then(|| encode::roots(to)),
         services: changed(from, to).into_iter().map(|service| encode::service(service)).collect(),
         absent: added(from_absent, to_absent),
         absent_addresses: added(from_absent_addresses, to_absent_addresses),
-        control_ports: (from.control_ports != to.control_ports).then(|| encode::control_ports(&to.control_ports)),
-        agreement: (from.agreement != to.agreement).then(|| encode::replica_freshness(&to.agreement)),
-        authorizations: (from.authorizations != to.authorizations).then(|| authorization::encode(&to.authorizations)),
-        authentications: (from.authentications != to.authentications)
-            .then(|| authentication::encode(&to.authentications)),
-        external_hosts: (from.outside != to.outside || from.egress != to.egress)
-            .then(|| Box::new(external::encode(to))),
-        plugins: (from.plugins != to.plugins).then(|| plugins::encode(&to.plugins)),
-        unimported: (from.unimported != to.unimported).then(|| {
-            Box::new(control::Unimported { services: to.unimported.keys().map(ToString::to_string).collect() })
-        }),
-        forwarders: (from.forwarders != to.forwarders)
-            .then(|| Box::new(authorization::encode_forwarders(&to.forwarders))),
+        control_ports: (from.control_ports != *control_ports).then(|| encode::control_ports(control_ports)),
+        agreement: (from.agreement != *agreement).then(|| encode::replica_freshness(agreement)),
+        authorizations: (from.authorizations != *authorizations).then(|| authorization::encode(authorizations)),
+        authentications: (from.authentications != *authentications).then(|| authentication::encode(authentications)),
+        external_hosts: (from.outside != *outside || from.egress != *egress).then(|| Box::new(external::encode(to))),
+        plugins: (from.plugins != *plugins).then(|| plugins::encode(plugins)),
+        unimported: (from.unimported != *unimported)
+            .then(|| Box::new(control::Unimported { services: unimported.keys().map(ToString::to_string).collect() })),
+        forwarders: (from.forwarders != *forwarders).then(|| Box::new(authorization::encode_forwarders(forwarders))),
     };
-    (update != control::Update::default()).then_some(control::Update { generation: to.generation, ..update })
+    (update != control::Update::default()).then_some(control::Update { generation: *generation, ..update })
 }
 
 fn roots_changed(from: &View, to: &View) -> bool {
@@ -238,31 +276,77 @@ fn changed<'a>(from: &View, to: &'a View) -> Vec<&'a Arc<Service>> {
     to.services.values().filter(|service| !known(service)).collect()
 }
 
-/// Whether two services have the same encoding, in which backends refer to their cluster only by name.
-fn same(a: &Service, b: &Service) -> bool {
-    let same_backend = |(a, b): (&RemoteBackend, &RemoteBackend)| {
-        a.cluster.name == b.cluster.name
-            && a.capacity == b.capacity
-            && a.gateway_terminates_tls == b.gateway_terminates_tls
-            && a.ports == b.ports
-            && a.identities == b.identities
-            && a.sidecars == b.sidecars
-    };
-    (a.vip, a.federated, a.exported_here, a.is_private) == (b.vip, b.federated, b.exported_here, b.is_private)
-        && a.options == b.options
-        && (&a.ports, &a.contested_ports) == (&b.ports, &b.contested_ports)
-        && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
-        && a.export_to == b.export_to
-        && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
-        && a.routes == b.routes
-        && a.portable_affinity == b.portable_affinity
-        && a.cluster_ips == b.cluster_ips
-        && a.headless == b.headless
-        && (Arc::ptr_eq(&a.subsets, &b.subsets) || a.known_subsets() == b.known_subsets())
-        && (Arc::ptr_eq(&a.endpoints, &b.endpoints) || a.endpoints == b.endpoints)
-        && a.in_transition == b.in_transition
-        && a.remotes.len() == b.remotes.len()
-        && a.remotes.iter().zip(&b.remotes).all(same_backend)
+/// Whether two services have the same encoding. The pattern has no `..`, so that a new field cannot be forgotten.
+fn same(service: &Service, other: &Service) -> bool {
+    let Service {
+        name,
+        vip,
+        cluster_ips,
+        named_clusters,
+        ports,
+        contested_ports,
+        federated,
+        exported_here,
+        export_to,
+        is_private,
+        endpoints,
+        in_transition,
+        remotes,
+        traffic,
+        routes,
+        headless,
+        options,
+        portable_affinity,
+        is_terminating,
+        steering,
+        subsets,
+        // Only gateways use these.
+        consumer_routes: _,
+        consumer_traffic: _,
+        aliased_instances: _,
+        // Only the copies that a data plane derives use these.
+        instance: _,
+        alias: _,
+        alternatives: _,
+        diverted: _,
+        subset: _,
+    } = service;
+
+    *name == other.name
+        && *vip == other.vip
+        && *cluster_ips == other.cluster_ips
+        && *named_clusters == other.named_clusters
+        && *ports == other.ports
+        && *contested_ports == other.contested_ports
+        && *federated == other.federated
+        && *exported_here == other.exported_here
+        && *export_to == other.export_to
+        && *is_private == other.is_private
+        && (Arc::ptr_eq(endpoints, &other.endpoints) || *endpoints == other.endpoints)
+        && *in_transition == other.in_transition
+        && remotes.len() == other.remotes.len()
+        && remotes.iter().zip(&other.remotes).all(|(remote, other)| same_backend(remote, other))
+        && (Arc::ptr_eq(traffic, &other.traffic) || *traffic == other.traffic)
+        && *routes == other.routes
+        && *headless == other.headless
+        && *options == other.options
+        && *portable_affinity == other.portable_affinity
+        && *is_terminating == other.is_terminating
+        && *steering == other.steering
+        && (Arc::ptr_eq(subsets, &other.subsets) || service.known_subsets() == other.known_subsets())
+}
+
+/// Whether two backends have the same encoding, in which they refer to their cluster only by name. Only the backends of
+/// subsets have a `variant`.
+fn same_backend(backend: &RemoteBackend, other: &RemoteBackend) -> bool {
+    let RemoteBackend { cluster, ports, identities, gateway_terminates_tls, capacity, sidecars, variant: _ } = backend;
+
+    cluster.name == other.cluster.name
+        && *ports == other.ports
+        && *identities == other.identities
+        && *gateway_terminates_tls == other.gateway_terminates_tls
+        && *capacity == other.capacity
+        && *sidecars == other.sidecars
 }
 
 /// Members of `to` that `from` lacks, sorted.

@@ -67,28 +67,64 @@ pub(super) fn replica_freshness(agreement: &ReplicaFreshness) -> control::Agreem
     }
 }
 
+/// Encodes a service. The pattern has no `..`, so that a new field cannot be forgotten.
 pub(super) fn service(service: &Service) -> control::Service {
+    let Service {
+        name,
+        vip,
+        cluster_ips,
+        named_clusters,
+        ports,
+        contested_ports,
+        federated,
+        exported_here,
+        export_to,
+        is_private,
+        endpoints,
+        remotes,
+        traffic,
+        routes,
+        headless,
+        options,
+        portable_affinity,
+        is_terminating,
+        steering,
+        // `counts_endpoint` and `known_subsets` read these.
+        in_transition: _,
+        subsets: _,
+        // Only gateways use these.
+        consumer_routes: _,
+        consumer_traffic: _,
+        aliased_instances: _,
+        // Only the copies that a data plane derives use these.
+        instance: _,
+        alias: _,
+        alternatives: _,
+        diverted: _,
+        subset: _,
+    } = service;
+
     control::Service {
-        name: service.name.to_string(),
-        vip: service.vip.map(|vip| vip.to_string()).unwrap_or_default(),
-        ports: service.ports.iter().map(port).collect(),
-        federated: service.federated,
-        exported_here: service.exported_here,
-        export_to: service.export_to.as_deref().map(export_to::encode),
-        endpoints: service.endpoints.iter().map(|one| endpoint(service, one)).collect(),
-        remotes: service.remotes.iter().map(remote).collect(),
-        traffic: traffic::encode(&service.traffic),
-        routes: routes::encode(&service.routes),
-        cluster_ips: service.cluster_ips.addresses.iter().map(ToString::to_string).collect(),
-        headless: service.headless.as_ref().map(headless),
-        has_portable_affinity: service.portable_affinity.is_some(),
-        is_terminating: service.is_terminating,
-        contested_ports: service.contested_ports.iter().copied().map(u32::from).collect(),
-        steering: service.steering.as_deref().map(steering::encode),
-        named_clusters: service.named_clusters.iter().map(steering::encode_named_cluster).collect(),
-        is_private: service.is_private,
+        name: name.to_string(),
+        vip: vip.map(|vip| vip.to_string()).unwrap_or_default(),
+        ports: ports.iter().map(port).collect(),
+        federated: *federated,
+        exported_here: *exported_here,
+        export_to: export_to.as_deref().map(export_to::encode),
+        endpoints: endpoints.iter().map(|one| endpoint(service, one)).collect(),
+        remotes: remotes.iter().map(remote).collect(),
+        traffic: traffic::encode(traffic),
+        routes: routes::encode(routes),
+        cluster_ips: cluster_ips.addresses.iter().map(ToString::to_string).collect(),
+        headless: headless.as_ref().map(self::headless),
+        has_portable_affinity: portable_affinity.is_some(),
+        is_terminating: *is_terminating,
+        contested_ports: contested_ports.iter().copied().map(u32::from).collect(),
+        steering: steering.as_deref().map(steering::encode),
+        named_clusters: named_clusters.iter().map(steering::encode_named_cluster).collect(),
+        is_private: *is_private,
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
-        ..options::encode(&service.options)
+        ..options::encode(options)
     }
 }
 

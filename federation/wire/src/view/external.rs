@@ -52,6 +52,20 @@ fn text(value: Option<&impl ToString>) -> String {
 }
 
 fn entry_of(layer: usize, entry: &ExternalHost) -> control::ExternalHost {
+    let ExternalHost {
+        hosts,
+        ports,
+        endpoints,
+        virtual_addresses,
+        keeps_address,
+        allow_loopback,
+        namespace,
+        routes,
+        subsets,
+        // A sidecar gets only the entries that its workload may use.
+        clients: _,
+    } = entry;
+
     let port = |port: &ExternalPort| control::ExternalPort {
         number: port.number.into(),
         target: port.target.into(),
@@ -63,23 +77,23 @@ fn entry_of(layer: usize, entry: &ExternalHost) -> control::ExternalHost {
         address: address.clone(),
         ports: ports.iter().map(|(called, own)| (u32::from(*called), u32::from(*own))).collect(),
     };
-    let addresses = entry.endpoints.iter().map(|one| one.address.clone());
-    let subsets = entry.subsets.iter().map(|(name, subset)| control::ExternalSubset {
+    let addresses = endpoints.iter().map(|one| one.address.clone());
+    let subsets = subsets.iter().map(|(name, subset)| control::ExternalSubset {
         name: name.to_string(),
         ports: subset.ports.iter().map(port).collect(),
         endpoints: subset.endpoints.iter().map(endpoint).collect(),
     });
     control::ExternalHost {
         layer: u32::try_from(layer).unwrap_or(u32::MAX),
-        hosts: entry.hosts.iter().map(ToString::to_string).collect(),
-        ports: entry.ports.iter().map(port).collect(),
+        hosts: hosts.iter().map(ToString::to_string).collect(),
+        ports: ports.iter().map(port).collect(),
         addresses: addresses.filter(|address| address.parse::<IpAddr>().is_ok()).collect(),
-        endpoints: entry.endpoints.iter().map(endpoint).collect(),
-        virtual_addresses: entry.virtual_addresses.iter().map(ToString::to_string).collect(),
-        keeps_address: entry.keeps_address,
-        allow_loopback: entry.allow_loopback,
-        namespace: text(entry.namespace.as_ref()),
-        routes: routes::encode(&entry.routes),
+        endpoints: endpoints.iter().map(endpoint).collect(),
+        virtual_addresses: virtual_addresses.iter().map(ToString::to_string).collect(),
+        keeps_address: *keeps_address,
+        allow_loopback: *allow_loopback,
+        namespace: text(namespace.as_ref()),
+        routes: routes::encode(routes),
         subsets: subsets.collect(),
     }
 }
@@ -132,7 +146,9 @@ fn entry(record: &control::ExternalHost) -> Result<ExternalHost, WireError> {
         namespace: decode::optional(&record.namespace, |text| field::name("external_hosts.namespace", text))?,
         routes: routes::decode(&record.routes)?,
         subsets: record.subsets.iter().map(subset).collect::<Result<_, WireError>>()?,
-        ..servers
+        ports: servers.ports,
+        endpoints: servers.endpoints,
+        clients: None,
     })
 }
 

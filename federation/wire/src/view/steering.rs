@@ -15,12 +15,14 @@ use crate::error::WireError;
 use crate::field;
 
 pub(super) fn encode(steering: &Steering) -> control::Steering {
-    let others = steering.others.iter().map(|(cluster, other)| (cluster.to_string(), encode_cluster(*other)));
+    // `gateway_count` and `bypass_permille` serve only calls that Kubernetes has sent to a gateway.
+    let Steering { own, others, prefers_local, standby_after, gateway_count: _, bypass_permille: _ } = steering;
+
     control::Steering {
-        own: steering.own.map(encode_cluster),
-        others: others.collect(),
-        prefers_local: steering.prefers_local,
-        standby_after: steering.standby_after.and_then(|after| after.as_millis().try_into().ok()),
+        own: own.map(encode_cluster),
+        others: others.iter().map(|(cluster, other)| (cluster.to_string(), encode_cluster(*other))).collect(),
+        prefers_local: *prefers_local,
+        standby_after: standby_after.and_then(|after| after.as_millis().try_into().ok()),
     }
 }
 
@@ -42,7 +44,8 @@ pub(super) fn decode(record: &control::Steering) -> Result<Arc<Steering>, WireEr
         others: others.collect::<Result<_, WireError>>()?,
         prefers_local: record.prefers_local,
         standby_after: record.standby_after.map(|millis| Duration::from_millis(millis.into())),
-        ..Steering::default()
+        gateway_count: 0,
+        bypass_permille: 0,
     }))
 }
 

@@ -93,8 +93,13 @@ pub struct RoutesTooLarge;
 
 impl PartialEq for ServiceRoute {
     fn eq(&self, other: &Self) -> bool {
-        (&self.ports, &self.server_names, self.in_order) == (&other.ports, &other.server_names, other.in_order)
-            && (Arc::ptr_eq(&self.rules, &other.rules) || self.rules == other.rules)
+        // `clients` only selects the routes of a table, and is not sent to sidecars.
+        let Self { ports, rules, server_names, in_order, clients: _ } = self;
+
+        *ports == other.ports
+            && *server_names == other.server_names
+            && *in_order == other.in_order
+            && (Arc::ptr_eq(rules, &other.rules) || *rules == other.rules)
     }
 }
 
