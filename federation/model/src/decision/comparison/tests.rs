@@ -73,7 +73,8 @@ fn caller_in_failback() -> Caller {
 
 #[test]
 fn slightly_late_group_gets_time_to_drain_its_queue_during_failback() {
-    let (mut caller, queued) = (caller_in_failback(), CallOutcome::Answered(Some(0.5)));
+    let mut caller = caller_in_failback();
+    let queued = CallOutcome::Answered(Some(0.5));
     let near: Vec<u32> = (0..15).map(|_| caller.run(1, [queued, GOOD, GOOD])[0]).collect();
     assert!(near[2..7].iter().all(|percent| (30..=40).contains(percent)) && near[14] <= 10, "{near:?}");
 }
@@ -131,7 +132,7 @@ fn calls_move_to_next_group_if_receiver_is_removed_during_long_fault() {
 #[test]
 fn cold_start_latency_does_not_become_the_baseline() {
     let mut caller = Caller::new();
-    caller.comparison.usual = LatencyBaselines::default();
+    caller.comparison.latency_baselines = LatencyBaselines::default();
     caller.run(2, [SLOW; 3]);
     caller.run(10, [GOOD; 3]);
     assert!(caller.run(30, [SLOW, GOOD, GOOD])[1] >= 90);
@@ -159,7 +160,9 @@ fn brief_stall_of_receiving_group_causes_no_failback() {
 proptest::proptest! {
     #[test]
     fn always_failing_group_gets_at_most_10_of_first_100_calls(draws in proptest::collection::vec(0.0..1.0_f64, 100)) {
-        let (mut comparison, mut now, mut failed) = (Comparison::default(), 0.0, 0);
+        let mut comparison = Comparison::default();
+        let mut now = 0.0;
+        let mut failed = 0;
         comparison.set_groups(vec![None, "second".parse().ok()], |_| true);
         for random in draws {
             now += 0.01;
