@@ -28,6 +28,7 @@ mod other_ways;
 mod quiet;
 mod request_policies;
 mod requests;
+mod resting_sessions;
 mod right_instance;
 mod route_policies;
 mod routes;

@@ -61,6 +61,8 @@ pub(super) struct PathLiveness {
 struct LivenessState {
     /// The time of the last request or dial.
     used_at: Option<Instant>,
+    /// When a session last sent a ping.
+    pinged_at: Option<Instant>,
     /// A lower bound on the time of the last answer from the address.
     answered_at: Option<Instant>,
     /// When the current stall began, if no session or dial has had an answer since.
@@ -98,6 +100,14 @@ impl PathLiveness {
     pub(super) fn record_use(&self) {
         self.state.lock().used_at = Some(Instant::now());
         self.used.notify_one();
+    }
+
+    pub(super) fn record_ping_sent(&self, at: Instant) {
+        self.state.lock().pinged_at = Some(at);
+    }
+
+    pub(super) fn pinged_at(&self) -> Option<Instant> {
+        self.state.lock().pinged_at
     }
 
     /// Waits for a session's turn to ping. Sessions take turns while the path is in use, so the ping rate does not grow

@@ -159,14 +159,16 @@ impl Attempt<'_> {
                 body.expect_grown_window();
             }
         }
-        if (outgoing.retry_safety() != RetrySafety::Safe || outgoing.needs_settings())
-            && lease.liveness().is_unconfirmed()
-        {
+        let is_write = outgoing.retry_safety() != RetrySafety::Safe;
+        if (is_write || outgoing.needs_settings()) && lease.liveness().is_unconfirmed() {
             // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
             // sessions.
             Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(suspicion)))
                 .await
                 .map_err(|error| failed(error, pick))?;
+        }
+        if is_write {
+            lease.record_write();
         }
         drop(pending);
         waiting.record_sent(&lease);

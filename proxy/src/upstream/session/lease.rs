@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
@@ -18,45 +19,50 @@ use crate::observe::Observer;
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 
 /// A stream slot on a session, released on drop.
-pub struct Lease(Arc<Session>, #[expect(dead_code, reason = "counts the request")] StreamGuard);
+pub struct Lease {
+    session: Arc<Session>,
+    _stream: StreamGuard,
+    /// Whether the stream carries a write, whose end extends the session's keepalive.
+    is_write: AtomicBool,
+}
 
 impl Lease {
     /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
         let stream = session.streams.add_stream();
         session.liveness.record_use();
-        Self(session, stream)
+        Self { session, _stream: stream, is_write: AtomicBool::new(false) }
     }
 
     /// Takes a stream slot if the session has fewer than `limit` streams.
     pub(super) fn try_new(session: Arc<Session>, limit: usize) -> Option<Self> {
         let stream = session.streams.try_add_stream(limit)?;
         session.liveness.record_use();
-        Some(Self(session, stream))
+        Some(Self { session, _stream: stream, is_write: AtomicBool::new(false) })
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.0.liveness.has_answered_since(since)
+        self.session.liveness.has_answered_since(since)
     }
 
     /// The liveness monitor of the session's peer.
     pub(crate) fn liveness(&self) -> &Arc<SessionLiveness> {
-        &self.0.liveness
+        &self.session.liveness
     }
 
     pub(super) fn is_congested(&self) -> bool {
-        self.0.is_congested()
+        self.session.is_congested()
     }
 
     /// Whether the peer's flow-control windows may be larger than usual, because the session has carried a long stream.
     pub(crate) fn may_have_large_windows(&self) -> bool {
-        self.0.flow.as_ref().is_some_and(|flow| flow.had_long_stream())
+        self.session.flow.as_ref().is_some_and(|flow| flow.had_long_stream())
     }
 
     /// The peer's identity.
     #[must_use]
     pub fn peer(&self) -> &SpiffeId {
-        self.0.peer()
+        self.session.peer()
     }
 
     /// Returns the metrics of the workload pair that a request to `service` is counted in. `description` is the peer's
@@ -72,17 +78,17 @@ impl Lease {
         let find = |description: Option<&_>| {
             observer.outbound_pair(protocol, called(), PairEnd::of_peer(self.peer(), description))
         };
-        self.0.last_pair.get(description, protocol, find)
+        self.session.last_pair.get(description, protocol, find)
     }
 
     /// Returns the description of the local workload to send with the next request.
     pub(crate) fn describe_own(&self, observer: &Observer) -> Option<HeaderValue> {
-        self.0.last_pair.describe_own(observer)
+        self.session.last_pair.describe_own(observer)
     }
 
     /// Keeps new requests off the session, because its peer announced that it will close it.
     pub fn retire(&self) {
-        self.0.retire();
+        self.session.retire();
     }
 
     /// Waits for the peer's SETTINGS, which show that it accepted the session. That costs the first requests of a
@@ -91,12 +97,12 @@ impl Lease {
     /// # Errors
     /// [`SessionSendError::Refused`], if the session ends first.
     pub(crate) async fn wait_for_settings(&self, suspicion: &Suspicion) -> Result<(), SessionSendError> {
-        let mut heard = self.0.first_message.clone();
+        let mut heard = self.session.first_message.clone();
         let settled = async { heard.wait_for(|heard| *heard == FirstMessage::Settings).await.map(drop) };
         tokio::select! {
             biased;
             settled = settled => settled.map_err(|_| SessionSendError::Refused),
-            never = self.0.liveness.report_stalls(suspicion.begin_step(false)) => match never {},
+            never = self.session.liveness.report_stalls(suspicion.begin_step(false)) => match never {},
         }
     }
 
@@ -106,16 +112,23 @@ impl Lease {
     /// [`SessionSendError::NotSent`], if the session ends first.
     pub(crate) async fn confirm_alive(&self, suspicion: Option<&Suspicion>) -> Result<(), SessionSendError> {
         let ended = async {
-            while self.0.is_open() {
+            while self.session.is_open() {
                 sleep(ANSWER_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            () = self.0.liveness.ping_and_wait() => Ok(()),
+            () = self.session.liveness.ping_and_wait() => Ok(()),
             () = ended => Err(SessionSendError::NotSent("the session ended while it was idle".into())),
-            Some(never) = async { Some(self.0.liveness.report_stalls(suspicion?.begin_step(false)).await) } => match never {},
+            Some(never) = async { Some(self.session.liveness.report_stalls(suspicion?.begin_step(false)).await) } => match never {},
         }
+    }
+
+    /// Records that the stream carries a write. The session is then kept confirmed for a while, so that the next write
+    /// need not wait in [`confirm_alive`](Self::confirm_alive).
+    pub(crate) fn record_write(&self) {
+        self.is_write.store(true, Ordering::Relaxed);
+        self.session.liveness.record_write();
     }
 
     /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings)
@@ -128,7 +141,7 @@ impl Lease {
         request: Request<Body>,
         suspicion: Option<&Suspicion>,
     ) -> impl Future<Output = Result<Response<Body>, SessionSendError>> + Send {
-        let sender = self.0.lock_sender().clone();
+        let sender = self.session.lock_sender().clone();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {
@@ -137,14 +150,14 @@ impl Lease {
                     Some(suspicion) => tokio::select! {
                         biased;
                         answered = exchange => answered,
-                        never = self.0.liveness.report_stalls(suspicion.begin_step(true)) => match never {},
+                        never = self.session.liveness.report_stalls(suspicion.begin_step(true)) => match never {},
                     },
                     None => exchange.await,
                 },
                 Err(error) => Err(error),
             };
             answered.map_err(|error| {
-                if *self.0.first_message.borrow() == FirstMessage::Refusal {
+                if *self.session.first_message.borrow() == FirstMessage::Refusal {
                     SessionSendError::Refused
                 } else {
                     error.into()
@@ -156,7 +169,10 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.0.end_stream();
+        if *self.is_write.get_mut() {
+            self.session.liveness.record_write();
+        }
+        self.session.end_stream();
     }
 }
 

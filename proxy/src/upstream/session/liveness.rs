@@ -5,6 +5,7 @@
 //! | has sent something on a stream that is still open | after 125 ms |
 //! | has open streams that send nothing | ever more rarely, and at least every 3 s |
 //! | is on a path that had a request in the last 5 s | in turn with the path's other sessions |
+//! | carried a write in the last minute | if its path had no ping for 1 s, or it had none itself for 5 s |
 //! | is on a path where another one is overdue | at once |
 //! | is none of these | before it gets a request that cannot be repeated |
 
@@ -19,8 +20,9 @@ use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::value::round_trip::RoundTrip;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::open::SESSION_IDLE_TIMEOUT;
 use crate::http::h2::ping::{PingWait, Pinger};
 use crate::http::server::SESSION_LIVENESS_TIMEOUT;
 use crate::upstream::dial::FirstMessage;
@@ -38,6 +40,13 @@ const PING_INTERVAL_MAX: Duration = Duration::from_secs(3);
 /// sessions.
 const ANSWER_TTL: Duration = IDLE_PING_INTERVAL.saturating_mul(20);
 
+/// The interval between keepalive pings on a path. They spare the next write its wait for a ping. A path that dies
+/// goes unnoticed for this long plus the hedge delay, and a write that is sent meanwhile cannot be retried.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long keepalive pings continue after a write: as long as the pool keeps an idle session. Pings do not extend that.
+const KEEPALIVE_DURATION: Duration = SESSION_IDLE_TIMEOUT;
+
 /// How often an unanswered ping is checked.
 const PING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,6 +60,8 @@ pub(crate) struct SessionLiveness {
     /// Whether a request has begun since the last check. `used` is notified when this becomes true.
     is_used: AtomicBool,
     used: Notify,
+    /// Notified when a write starts the keepalive pings.
+    keepalive_started: Notify,
     /// Triggers an immediate ping. `answered` is notified of each answer.
     ping_requested: Notify,
     answered: Notify,
@@ -64,6 +75,14 @@ struct SessionLivenessState {
     stall: Option<PeerStall>,
     /// How long a ping may be unanswered before the session is stalled.
     hedge_delay: Duration,
+    /// When a write last began or ended.
+    wrote_at: Option<Instant>,
+}
+
+impl SessionLivenessState {
+    fn has_keepalive(&self, now: Instant) -> bool {
+        self.wrote_at.is_some_and(|wrote_at| now <= wrote_at + KEEPALIVE_DURATION)
+    }
 }
 
 impl SessionLiveness {
@@ -71,9 +90,17 @@ impl SessionLiveness {
     pub(super) fn new(path: Arc<PathLiveness>) -> Self {
         path.record_answer(Instant::now());
         let state =
-            Mutex::new(SessionLivenessState { path, answered_at: None, stall: None, hedge_delay: Duration::ZERO });
-        let (is_stalled, changed, is_used, used, ping_requested, answered) = Default::default();
-        Self { is_stalled, state, changed, is_used, used, ping_requested, answered }
+            SessionLivenessState { path, answered_at: None, stall: None, hedge_delay: Duration::ZERO, wrote_at: None };
+        Self {
+            is_stalled: AtomicBool::new(false),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            is_used: AtomicBool::new(false),
+            used: Notify::new(),
+            keepalive_started: Notify::new(),
+            ping_requested: Notify::new(),
+            answered: Notify::new(),
+        }
     }
 
     /// Stops reporting to the path on which the session was opened.
@@ -105,17 +132,29 @@ impl SessionLiveness {
         }
     }
 
+    /// Starts or extends the keepalive pings.
+    pub(super) fn record_write(&self) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if !state.has_keepalive(now) {
+            self.keepalive_started.notify_one();
+        }
+        state.wrote_at = Some(now);
+    }
+
     pub(super) fn request_ping(&self) {
         self.ping_requested.notify_one();
     }
 
     /// Whether the peer's last answer is too old to send a non-retryable request without a ping first.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        let SessionLivenessState { path, answered_at: Some(heard_at), hedge_delay, .. } = &*self.state.lock() else {
-            return false;
-        };
-        let Some(lately) = Instant::now().checked_sub(2 * IDLE_PING_INTERVAL + *hedge_delay) else { return false };
-        *heard_at < lately && (*heard_at + ANSWER_TTL < lately || !path.has_answered_since(lately))
+        let now = Instant::now();
+        let state = self.state.lock();
+        let Some(answered_at) = state.answered_at else { return false };
+
+        let ping_gap = if state.has_keepalive(now) { KEEPALIVE_INTERVAL } else { 2 * IDLE_PING_INTERVAL };
+        let Some(lately) = now.checked_sub(ping_gap + state.hedge_delay) else { return false };
+        answered_at < lately && (answered_at + ANSWER_TTL < lately || !state.path.has_answered_since(lately))
     }
 
     /// Pings the peer, and waits for its answer.
@@ -158,6 +197,7 @@ impl SessionLiveness {
             // Add one for the ping's own write.
             let written = counts().0 + 1;
             let (sent, patience) = (Instant::now(), self.state.lock().path.hedge_delay(measured));
+            self.state.lock().path.record_ping_sent(sent);
             let mut looked = sent;
             let look = |silence: PingWait| {
                 let before = std::mem::replace(&mut looked, Instant::now());
@@ -182,6 +222,7 @@ impl SessionLiveness {
                 tokio::select! {
                     () = self.wait_until_ping_due(&path, streams, (&counts, written), &mut used_at) => {}
                     () = path.wait_for_turn() => {}
+                    () = self.wait_until_keepalive_due(&path, sent) => {}
                     () = path.stalled.notified() => {}
                     () = self.ping_requested.notified() => {}
                 }
@@ -219,6 +260,25 @@ impl SessionLiveness {
         }
     }
 
+    /// Waits until a ping is needed to keep the session confirmed for the next write. `last_ping` is the session's own.
+    /// The pings of other sessions count for [`ANSWER_TTL`], so the sessions of a path share most keepalive pings.
+    async fn wait_until_keepalive_due(&self, path: &PathLiveness, last_ping: Instant) {
+        loop {
+            let now = Instant::now();
+            if !self.state.lock().has_keepalive(now) {
+                self.keepalive_started.notified().await;
+                continue;
+            }
+
+            let path_due_at = path.pinged_at().unwrap_or(last_ping) + KEEPALIVE_INTERVAL;
+            let due_at = path_due_at.min(last_ping + ANSWER_TTL);
+            if due_at <= now {
+                return;
+            }
+            sleep_until(due_at).await;
+        }
+    }
+
     fn record_answer(&self, at: Instant) {
         let mut state = self.state.lock();
         state.path.record_answer(at);
@@ -246,8 +306,11 @@ impl SessionLiveness {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
     use bytes::Bytes;
     use tokio::io::duplex;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::http::h2::client::{Sender, ServerKind};
@@ -296,12 +359,22 @@ mod tests {
 
     /// Opens a session on `path`, to a peer that answers.
     async fn responsive_session(path: &Arc<PathLiveness>) -> Arc<SessionLiveness> {
+        session_that_freezes(path, Duration::MAX).await
+    }
+
+    /// Opens a session on `path`, to a peer that answers for the time `answers_for`.
+    async fn session_that_freezes(path: &Arc<PathLiveness>, answers_for: Duration) -> Arc<SessionLiveness> {
         let ((near, far), pulse) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
         let (sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
         let (pinger, watched) = (connection.take_pinger(), pulse.clone());
         tokio::spawn(connection.run());
-        tokio::spawn(async move { h2::server::handshake(far).await.expect("open").accept().await.map(|_| sender) });
+        tokio::spawn(async move {
+            let _sender = sender;
+            let mut server = h2::server::handshake(far).await.expect("open");
+            let _ = timeout(answers_for, server.accept()).await;
+            pending::<()>().await;
+        });
         tokio::spawn(async move {
             watched
                 .monitor_peer(
@@ -337,6 +410,84 @@ mod tests {
         assert!(!pulses[3].is_unconfirmed() && pulses[4].is_unconfirmed());
         path.record_stall(Instant::now());
         assert_eq!(pinged_within(PING_CHECK_INTERVAL).await, 16);
+    }
+
+    /// The pings of some sessions during a period, and whether a write would ever have waited for one.
+    #[derive(Debug, PartialEq, Eq)]
+    struct Observed {
+        pings: usize,
+        was_unconfirmed: bool,
+    }
+
+    async fn observe(sessions: &[Arc<SessionLiveness>], seconds: u64) -> Observed {
+        let mut observed = Observed { pings: 0, was_unconfirmed: false };
+        for _ in 0..10 * seconds {
+            let since = Instant::now() + Duration::from_nanos(1);
+            sleep(Duration::from_millis(100)).await;
+            observed.pings += sessions.iter().filter(|session| session.has_answered_since(since)).count();
+            observed.was_unconfirmed |= sessions.iter().any(|session| session.is_unconfirmed());
+        }
+        observed
+    }
+
+    /// The time for a first ping. It also keeps later pings apart from the instants at which `observe` looks.
+    const SETTLING_TIME: Duration = Duration::from_millis(30);
+
+    #[tokio::test(start_paused = true)]
+    async fn session_stays_confirmed_for_a_minute_after_its_last_write() {
+        let path = Arc::new(PathLiveness::new(true));
+        let sessions = [responsive_session(&path).await];
+        sleep(SETTLING_TIME).await;
+
+        for pause in [8, 30, 60] {
+            sessions[0].record_write();
+            assert_eq!(observe(&sessions, pause).await, Observed { pings: pause as usize, was_unconfirmed: false });
+        }
+
+        // After a longer rest, a write waits for its ping, and starts the keepalive again.
+        assert_eq!(observe(&sessions, 120).await, Observed { pings: 0, was_unconfirmed: true });
+        sessions[0].ping_and_wait().await;
+        sleep(SETTLING_TIME).await;
+        sessions[0].record_write();
+        assert_eq!(observe(&sessions, 10).await, Observed { pings: 10, was_unconfirmed: false });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn session_with_only_reads_gets_no_keepalive() {
+        let path = Arc::new(PathLiveness::new(true));
+        let sessions = [responsive_session(&path).await];
+        sessions[0].record_use();
+
+        sleep(Duration::from_secs(6)).await;
+        assert_eq!(observe(&sessions, 60).await, Observed { pings: 0, was_unconfirmed: true });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_waits_while_a_keepalive_ping_is_unanswered() {
+        let path = Arc::new(PathLiveness::new(true));
+        let session = session_that_freezes(&path, Duration::from_millis(10_010)).await;
+        session.record_write();
+
+        // The ping at 10 s is answered, and the one at 11 s is not. The hedge delay is 0.3 s.
+        sleep(Duration::from_millis(10_900)).await;
+        assert!(!session.is_unconfirmed());
+        sleep(Duration::from_millis(410)).await;
+        assert!(session.is_unconfirmed() && session.is_stalled());
+        timeout(Duration::from_secs(10), session.ping_and_wait()).await.expect_err("the peer is frozen");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_on_a_path_share_keepalive_pings() {
+        let path = Arc::new(PathLiveness::new(true));
+        let sessions = futures_util::future::join_all((0..16).map(|_| responsive_session(&path))).await;
+        sleep(SETTLING_TIME).await;
+        for session in &sessions {
+            session.record_write();
+        }
+
+        // The path has one ping a second, and each session one in 5 s.
+        let observed = observe(&sessions, 50).await;
+        assert!(!observed.was_unconfirmed && observed.pings <= 50 + 16 * 10, "{observed:?}");
     }
 
     #[tokio::test(start_paused = true)]
