@@ -329,13 +329,13 @@ impl BoundSidecar {
                 outbound_shutdown.cancel();
             };
             let both = async { tokio::join!(serve_all(self.outbound, &outbound_shutdown), inbound) };
-            let overdue = async {
+            let drain_timeout = async {
                 draining.cancelled().await;
                 tokio::time::sleep(self.drain).await;
             };
             tokio::select! {
                 _ = both => {}
-                () = overdue => warn!(drain_secs = self.drain.as_secs(), "requests under way are cut off"),
+                () = drain_timeout => warn!(drain_secs = self.drain.as_secs(), "requests under way are cut off"),
             }
             self.agent_shutdown.cancel();
             drained.cancel();

@@ -406,7 +406,7 @@ impl DataPlane {
                 let waiting = async {
                     tokio::select! {
                         answer = self.subscribe_and_wait(demand, look) => Some(answer),
-                        () = self.wait_until_overdue(wait_max) => None,
+                        () = self.wait_for_lookup_timeout(wait_max) => None,
                     }
                 };
                 Box::pin(waiting).await.unwrap_or(found)
@@ -416,7 +416,7 @@ impl DataPlane {
     }
 
     /// Returns when a lookup should give up.
-    async fn wait_until_overdue(&self, wait_max: Duration) {
+    async fn wait_for_lookup_timeout(&self, wait_max: Duration) {
         sleep(wait_max).await;
         let is_starting = self.0.agent.as_ref().is_some_and(|agent| agent.state.borrow().awaits_first_update());
         if is_starting && wait_max >= ANSWER_WITHIN {

@@ -1,4 +1,4 @@
-//! Hedging: an overdue attempt makes a request try another destination as well, but does not fail the request.
+//! Hedging: a stalled attempt makes a request try another destination as well, but does not fail the request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -63,7 +63,7 @@ enum SessionEvent {
     PlaintextClients(Vec<IpAddr>),
     LimitsDue,
     RenewalDue,
-    CertificateOverdue,
+    CertificateTimedOut,
     HoldBackOver,
 }
 
@@ -187,7 +187,7 @@ impl AgentSession<'_> {
             () = self.agent.limits.due(), if has_room && self.takes_limit_usages => SessionEvent::LimitsDue,
             () = clock::sleep_until(self.agent.renew_at), if renewable => SessionEvent::RenewalDue,
             () = clock::set_back_before(self.agent.certified_at - CLOCK_SKEW), if renewable => SessionEvent::RenewalDue,
-            () = sleep_until(certificate_due), if !renewable => SessionEvent::CertificateOverdue,
+            () = sleep_until(certificate_due), if !renewable => SessionEvent::CertificateTimedOut,
             () = sleep_until(self.hold_back), if self.agent.views.holding() => SessionEvent::HoldBackOver,
         })
     }
@@ -212,7 +212,7 @@ impl AgentSession<'_> {
                 }
             }
             SessionEvent::RenewalDue => self.request_certificate()?,
-            SessionEvent::CertificateOverdue => {
+            SessionEvent::CertificateTimedOut => {
                 return Err(AgentSessionError::Timeout { what: "certificate", after: CERTIFICATE_WITHIN });
             }
             SessionEvent::HoldBackOver => {

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::upstream::session::SessionTarget;
-use crate::upstream::stall::Suspicion;
+use crate::upstream::stall::StallSignal;
 
 /// How long requests for a service are served after the workload left it. Its callers know within a fraction of that.
 const SERVED_FOR: Duration = Duration::from_secs(2);
@@ -233,7 +233,7 @@ impl DataPlane {
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
         let notifying = async {
             let callee = SessionTarget { destination: &destination, key: &key, service: &service, site: &view.site };
-            let lease = self.sessions().lease_stream(callee, &Suspicion::default()).await;
+            let lease = self.sessions().lease_stream(callee, &StallSignal::default()).await;
             let lease = lease.map_err(|error| error.to_string())?;
             let mut request = Request::new(Body::empty());
             *request.method_mut() = Method::OPTIONS;

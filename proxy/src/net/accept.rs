@@ -169,13 +169,13 @@ impl Tasks {
     /// Waits until all tasks have ended. There is no timeout: the caller drops this future to stop waiting.
     pub(crate) async fn wait_for_tasks(self) {
         self.life.tasks.close();
-        let overdue = async {
+        let opening_timeout = async {
             self.life.drain.cancelled().await;
             tokio::time::sleep(LAST_OPENING_WITHIN).await;
         };
         tokio::select! {
             () = self.life.tasks.wait() => return,
-            () = overdue => self.life.close_pending.cancel(),
+            () = opening_timeout => self.life.close_pending.cancel(),
         }
         self.life.tasks.wait().await;
     }

@@ -345,7 +345,7 @@ async fn serve_caller<S, B>(
         .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
         .initial_stream_window_size(bounds.stream_window);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    let overdue = async {
+    let stranger_timeout = async {
         if caller.admitted {
             std::future::pending::<()>().await;
         }
@@ -353,7 +353,7 @@ async fn serve_caller<S, B>(
     };
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        () = overdue => return,
+        () = stranger_timeout => return,
         () = shutdown.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await

@@ -132,17 +132,17 @@ async fn send_with_retries(
     };
     // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
     let (mut rejection, mut is_first) = (None, true);
-    let suspicions = Default::default();
-    let mut hedged = HedgeState::new(&suspicions);
+    let stall_signals = Default::default();
+    let mut hedged = HedgeState::new(&stall_signals);
     loop {
-        let start = |pick: Pick, suspicion| {
+        let start = |pick: Pick, stall_signal| {
             if !std::mem::take(&mut is_first) {
                 rejection = None;
                 outgoing.record_retry(plane, destination, other);
             }
             other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
             let pair = Mutex::default();
-            Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, suspicion }.run(pick)
+            Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, stall_signal }.run(pick)
         };
         let Some(((pick, pair), result)) = attempts.next_result(&mut hedged, start).await else { break };
         other.record_attempt_end(cluster_of(&pick.destination, &site), pick.key(), pair);
@@ -153,7 +153,7 @@ async fn send_with_retries(
                     return Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)));
                 }
                 outgoing.note_failure(response.status().as_u16(), "");
-                (rejection, hedged) = (Some(Box::new((response, responding))), HedgeState::new(&suspicions));
+                (rejection, hedged) = (Some(Box::new((response, responding))), HedgeState::new(&stall_signals));
             }
             Err(AttemptError::Refused(error)) => {
                 attempts.record_ending(&pick, AttemptOutcome::Refused);
@@ -166,7 +166,7 @@ async fn send_with_retries(
                     return Err(Error::bad_request(format!("cannot read the request body: {}", failure.reason)));
                 }
                 attempts.record_failure(&pick, failure);
-                if outgoing.is_overdue() {
+                if outgoing.is_past_deadline() {
                     return Err(timeout_error(service));
                 }
             }

@@ -185,20 +185,20 @@ impl Dial {
         named.unwrap_or_else(|| target.service_sni(service))
     }
 
-    /// Opens the session. The callback gets `Some` when the dial is overdue for its path, and `None` when it progresses
+    /// Opens the session. The callback gets `Some` when the dial stalls, and `None` when it progresses
     /// again.
     pub(super) async fn run(
         mut self,
         identity: &LiveIdentity,
         view: watch::Receiver<Arc<View>>,
         metrics: &Metrics,
-        mut on_doubt: impl FnMut(Option<PeerStall>),
+        mut on_stall: impl FnMut(Option<PeerStall>),
     ) -> Result<DialedSession, DialError> {
-        let mut opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
+        let mut opened = Box::pin(self.open_session(identity, &view, &mut on_stall)).await;
         if let Err(DialError::Identity(_, stranger)) = &opened
             && self.is_introduced(stranger, view.clone()).await
         {
-            opened = Box::pin(self.open_session(identity, &view, &mut on_doubt)).await;
+            opened = Box::pin(self.open_session(identity, &view, &mut on_stall)).await;
         }
         if let Err(error) = &opened {
             metrics.count_failed_handshake(error.failure_reason());
@@ -235,43 +235,43 @@ impl Dial {
         }
     }
 
-    /// Reports a stall when the connect or the handshake is overdue, or at once if the address is already unresponsive.
-    async fn report_stall(&self, began: Instant, on_doubt: &mut impl FnMut(Option<PeerStall>)) -> Infallible {
+    /// Reports a stall when the connect or the handshake takes too long, or at once if the path is already stalled.
+    async fn report_stall(&self, began: Instant, on_stall: &mut impl FnMut(Option<PeerStall>)) -> Infallible {
         let known = self.path.round_trip();
-        let mut patience = self.path.hedge_delay(known);
+        let mut hedge_delay = self.path.hedge_delay(known);
         if known.median().is_none() && self.is_indirect() {
             // Give the fallback gateways time to connect before the call fails over to another cluster.
-            patience = patience.max(FALLBACK_DELAY + RELAYED_HEDGE_DELAY_MIN);
+            hedge_delay = hedge_delay.max(FALLBACK_DELAY + RELAYED_HEDGE_DELAY_MIN);
         }
         // The path may look unresponsive because of one other instance, so this dial gets its own time before its stall
         // is severe.
-        let inherited = self.path.stalled_since().map(|since| PeerStall { since, severe_at: began + patience });
+        let inherited = self.path.stalled_since().map(|since| PeerStall { since, severe_at: began + hedge_delay });
         if inherited.is_some() {
-            on_doubt(inherited);
+            on_stall(inherited);
             return pending().await;
         }
         let mut connected = pin!(async { *self.progress.wait().await });
         let took = tokio::select! {
             biased;
             took = &mut connected => took,
-            () = sleep_until(began + patience) => {
+            () = sleep_until(began + hedge_delay) => {
                 // Only a measured path is marked unresponsive: an unmeasured path may just have a long round trip.
                 if known.median().is_some() {
                     self.path.record_stall(began);
                 }
-                on_doubt(Some(PeerStall::new(began, patience)));
+                on_stall(Some(PeerStall::new(began, hedge_delay)));
                 let took = connected.await;
-                on_doubt(None);
+                on_stall(None);
                 took
             }
         };
         // A dial-back can make a handshake three times as long as the last one.
         let measured = self.relayed_handshake.map_or(Duration::MAX, |last| last * 4);
-        patience =
+        hedge_delay =
             took + RoundTrip::from_sample(took).hedge_delay().max(self.handshake_hedge_delay_min().min(measured));
-        sleep_until(began + patience).await;
+        sleep_until(began + hedge_delay).await;
         self.path.record_stall(began);
-        on_doubt(Some(PeerStall::new(began, patience)));
+        on_stall(Some(PeerStall::new(began, hedge_delay)));
         pending().await
     }
 
@@ -323,7 +323,7 @@ impl Dial {
         &self,
         identity: &LiveIdentity,
         view: &watch::Receiver<Arc<View>>,
-        on_doubt: &mut impl FnMut(Option<PeerStall>),
+        on_stall: &mut impl FnMut(Option<PeerStall>),
     ) -> Result<DialedSession, DialError> {
         let (began, address, renewals) = (Instant::now(), self.key.address(), identity.renewals());
         let ways = || {
@@ -337,7 +337,7 @@ impl Dial {
         let opened = tokio::select! {
             biased;
             opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress) => opened,
-            never = self.report_stall(began, on_doubt) => match never {},
+            never = self.report_stall(began, on_stall) => match never {},
         };
         let ((mut tls, round_trip), used) = opened.map_err(|error| match error {
             DialFailure::Connect(error) => DialError::Connect(address, Arc::new(error)),
@@ -457,7 +457,7 @@ mod tests {
         };
         let (began, mut after) = (Instant::now(), None);
         let _ = timeout(HANDSHAKE_WITHIN, dial.report_stall(began, &mut |_| after = Some(began.elapsed()))).await;
-        after.expect("a doubt").as_millis()
+        after.expect("a stall").as_millis()
     }
 
     #[tokio::test(start_paused = true)]

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::dial::{self, Dial, DialError};
-use super::stall::{PathTimes, PeerStall, Suspicion};
+use super::stall::{PathTimes, PeerStall, StallSignal};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
@@ -51,7 +51,7 @@ const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
 /// The maximum number of refusals remembered by `record_refusal`. Each lasts until the next dial, which mostly follows
 /// at once.
 const REFUSALS_MAX: usize = 256;
-/// How long a request waits for the overdue dial of a dedicated session before it shares a session with a long stream.
+/// How long a request waits for the stalled dial of a dedicated session before it shares a session with a long stream.
 /// A lost SYN is retransmitted after one second.
 const DEDICATED_SESSION_WAIT: Duration = Duration::from_secs(2);
 /// How often a waiting request checks whether the session's peer has answered.
@@ -130,27 +130,27 @@ impl SessionPool {
     }
 
     /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports a
-    /// stalled dial through `suspicion`.
+    /// stalled dial through `stall_signal`.
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
     pub(crate) async fn lease_stream(
         &self,
         callee: SessionTarget<'_>,
-        suspicion: &Suspicion,
+        stall_signal: &StallSignal,
     ) -> Result<Lease, DialError> {
-        self.lease(callee, true, suspicion).await
+        self.lease(callee, true, stall_signal).await
     }
 
     async fn lease(
         &self,
         callee: SessionTarget<'_>,
         may_spread: bool,
-        suspicion: &Suspicion,
+        stall_signal: &StallSignal,
     ) -> Result<Lease, DialError> {
         match self.lease_or_dial(callee, may_spread)? {
             Pooled::Leased(lease) => Ok(lease),
-            Pooled::Dialing(wait) => Box::pin(self.wait_for_session(callee, wait, may_spread, suspicion)).await,
+            Pooled::Dialing(wait) => Box::pin(self.wait_for_session(callee, wait, may_spread, stall_signal)).await,
         }
     }
 
@@ -160,34 +160,34 @@ impl SessionPool {
         callee: SessionTarget<'_>,
         mut wait: Wait,
         mut may_spread: bool,
-        suspicion: &Suspicion,
+        stall_signal: &StallSignal,
     ) -> Result<Lease, DialError> {
-        let (mut step, began) = (suspicion.begin_step(false), Instant::now());
+        let (mut step, began) = (stall_signal.begin_step(false), Instant::now());
         let deadline = began + DIAL_TIMEOUT;
         // The timeout error of a dial that began before this request. The request redials until its own deadline.
         let mut timed_out = None;
         loop {
             let dialing = wait.dialing.borrow_and_update().clone();
             match dialing {
-                DialState::Running(doubt) => {
+                DialState::Running(stall) => {
                     // New connections may hang while the open ones work.
-                    let is_alive = |doubt: &PeerStall| self.has_answered_since(callee.key, doubt.since);
-                    let is_unneeded = wait.can_share && doubt.as_ref().is_some_and(is_alive);
+                    let is_alive = |stall: &PeerStall| self.has_answered_since(callee.key, stall.since);
+                    let is_unneeded = wait.can_share && stall.as_ref().is_some_and(is_alive);
                     if is_unneeded
                         && let Pooled::Leased(lease) = self.lease_or_dial(callee, false)?
                         && !lease.is_congested()
                     {
                         return Ok(lease);
                     }
-                    let silent = wait.stalled_session.as_ref().map(|session| &session.liveness);
-                    step.report_stall(silent.and_then(|pulse| pulse.stall()).or(doubt).filter(|_| !is_unneeded));
+                    let stalled = wait.stalled_session.as_ref().map(|session| &session.liveness);
+                    step.report_stall(stalled.and_then(|liveness| liveness.stall()).or(stall).filter(|_| !is_unneeded));
                     tokio::select! {
                         changed = wait.dialing.changed() => {
                             changed.map_err(|_| DialError::Abandoned)?;
                             continue;
                         }
-                        Some(()) = OptionFuture::from(silent.map(|pulse| pulse.wait_until_responsive())) => {}
-                        () = sleep_until(began + DEDICATED_SESSION_WAIT), if wait.can_share && doubt.is_some() => may_spread = false,
+                        Some(()) = OptionFuture::from(stalled.map(|liveness| liveness.wait_until_responsive())) => {}
+                        () = sleep_until(began + DEDICATED_SESSION_WAIT), if wait.can_share && stall.is_some() => may_spread = false,
                         () = sleep_until(deadline), if timed_out.is_some() => {
                             return Err(timed_out.unwrap_or(DialError::Abandoned));
                         }
@@ -219,10 +219,10 @@ impl SessionPool {
         &self,
         callee: SessionTarget<'_>,
         since: Option<Instant>,
-        suspicion: &Suspicion,
+        stall_signal: &StallSignal,
     ) -> bool {
         loop {
-            match self.lease(callee, false, suspicion).await {
+            match self.lease(callee, false, stall_signal).await {
                 Ok(lease)
                     if since.is_some_and(|since| !lease.has_answered_since(since))
                         || lease.liveness().is_unconfirmed() =>
@@ -252,7 +252,7 @@ impl SessionPool {
         &self,
         private: &PrivateUpstream,
         callee: SessionTarget<'_>,
-        suspicion: &Suspicion,
+        stall_signal: &StallSignal,
     ) -> Result<Lease, DialError> {
         let key = callee.slot_key();
         let last = private.lock_session().take();
@@ -261,9 +261,10 @@ impl SessionPool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let (dial, mut step) = (self.0.new_dial(callee, &mut self.0.slots.lock()), suspicion.begin_step(false));
+                let (dial, mut step) =
+                    (self.0.new_dial(callee, &mut self.0.slots.lock()), stall_signal.begin_step(false));
                 let (identity, view) = (&self.0.identity, self.0.view.clone());
-                let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report_stall(doubt)).await?;
+                let opened = dial.run(identity, view, &self.0.metrics, |stall| step.report_stall(stall)).await?;
                 Session::start(opened, &self.0, key.clone())
             }
         };
@@ -391,8 +392,8 @@ impl SessionPool {
         slots.get_or_insert(&key).ok_or(DialError::PoolFull)?.dials.push(dialing.clone());
         let (shared, own) = (self.0.clone(), dialing.clone());
         tokio::spawn(async move {
-            let on_doubt = |doubt| drop(state.send_replace(DialState::Running(doubt)));
-            let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_doubt).await;
+            let on_stall = |stall| drop(state.send_replace(DialState::Running(stall)));
+            let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_stall).await;
             let ended = opened.map(|opened| Session::start(opened, &shared, key.clone()));
             let mut slots = shared.slots.lock();
             if let Some(slot) = slots.get_mut(&key) {

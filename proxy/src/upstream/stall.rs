@@ -27,7 +27,7 @@ const LOCAL_HEDGE_DELAY_MIN: Duration = Duration::from_millis(750);
 pub(super) const IDLE_PING_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_PING_DURATION: Duration = Duration::from_secs(5);
 
-/// A period in which the answer to a ping or a dial is overdue.
+/// A period in which a ping or a dial has been unanswered for longer than the hedge delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerStall {
     /// When the wait for the answer began.
@@ -120,7 +120,7 @@ impl PathLiveness {
         }
     }
 
-    /// Returns how long an answer may take on this path before it is overdue, given the `measured` round trip.
+    /// Returns how long an answer may take on this path before a stall begins, given the `measured` round trip.
     pub(super) fn hedge_delay(&self, measured: RoundTrip) -> Duration {
         measured.hedge_delay().max(self.hedge_delay_min)
     }
@@ -195,18 +195,18 @@ pub(crate) struct AttemptStall {
 
 /// The cell through which an attempt reports a stall to the task that runs the attempt.
 #[derive(Default)]
-pub(crate) struct Suspicion(Mutex<Option<AttemptStall>>);
+pub(crate) struct StallSignal(Mutex<Option<AttemptStall>>);
 
-/// The result of [`Suspicion::watch_attempt`].
+/// The result of [`StallSignal::watch_attempt`].
 pub(crate) enum WatchOutcome<T> {
     Ended(T),
     Changed(Option<AttemptStall>),
 }
 
-impl Suspicion {
+impl StallSignal {
     /// Returns the handle through which one step of an attempt reports stalls.
     pub(super) fn begin_step(&self, is_sent: bool) -> AttemptWait<'_> {
-        AttemptWait { suspicion: self, is_sent, stall: None }
+        AttemptWait { stall_signal: self, is_sent, stall: None }
     }
 
     /// Runs `attempt` until it ends or its reported stall differs from `known`. An attempt only reports while it is
@@ -219,8 +219,8 @@ impl Suspicion {
         poll_fn(move |cx| match attempt.as_mut().poll(cx) {
             Poll::Ready(ended) => Poll::Ready(WatchOutcome::Ended(ended)),
             Poll::Pending => {
-                let suspected = *self.0.lock();
-                if suspected == known { Poll::Pending } else { Poll::Ready(WatchOutcome::Changed(suspected)) }
+                let reported = *self.0.lock();
+                if reported == known { Poll::Pending } else { Poll::Ready(WatchOutcome::Changed(reported)) }
             }
         })
     }
@@ -228,7 +228,7 @@ impl Suspicion {
 
 /// Reports stalls during one wait of an attempt. Dropping it clears the reported stall.
 pub(super) struct AttemptWait<'a> {
-    suspicion: &'a Suspicion,
+    stall_signal: &'a StallSignal,
     is_sent: bool,
     stall: Option<PeerStall>,
 }
@@ -236,7 +236,7 @@ pub(super) struct AttemptWait<'a> {
 impl AttemptWait<'_> {
     pub(super) fn report_stall(&mut self, stall: Option<PeerStall>) {
         if std::mem::replace(&mut self.stall, stall) != stall {
-            *self.suspicion.0.lock() = stall.map(|doubt| AttemptStall { stall: doubt, is_sent: self.is_sent });
+            *self.stall_signal.0.lock() = stall.map(|stall| AttemptStall { stall, is_sent: self.is_sent });
         }
     }
 }

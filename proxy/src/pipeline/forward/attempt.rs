@@ -27,7 +27,7 @@ use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety};
 use crate::upstream::balance::circuit_breaker::ResourceKind;
 use crate::upstream::session::{Lease, SessionTarget};
-use crate::upstream::stall::Suspicion;
+use crate::upstream::stall::StallSignal;
 
 /// One attempt at one upstream.
 pub(super) struct Attempt<'a> {
@@ -40,8 +40,8 @@ pub(super) struct Attempt<'a> {
     pub(super) protocol: Option<CallProtocol>,
     /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
-    /// Notified when a session, or the response to a safe request, is overdue.
-    pub(super) suspicion: &'a Suspicion,
+    /// Reports a stall of the dial, or of the session that carries a safe request.
+    pub(super) stall_signal: &'a StallSignal,
 }
 
 /// A finished attempt's destination, and the metrics of its source and destination workloads.
@@ -140,21 +140,21 @@ impl Attempt<'_> {
     }
 
     async fn send_over_session(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
-        let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
+        let Self { plane, destination, authority, site, outgoing, protocol, pair, stall_signal } = self;
         let (body, pick) = (&outgoing.body, &*waiting.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
         let pending = pick.try_acquire(ResourceKind::Pending).map_err(AttemptFailure::no_capacity)?;
         let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {
-            Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await?,
-            None => sessions.lease_stream(callee, suspicion).await?,
+            Some(private) => Box::pin(sessions.lease_private(private, callee, stall_signal)).await?,
+            None => sessions.lease_stream(callee, stall_signal).await?,
         };
         let failed = |error, pick: &Pick| {
             let is_session_over = sessions.may_try_another(&lease, &error, pick.key(), service);
             AttemptFailure { is_session_over, ..AttemptFailure::from(error) }
         };
         if outgoing.needs_settings() {
-            Box::pin(lease.wait_for_settings(suspicion)).await.map_err(|error| failed(error, pick))?;
+            Box::pin(lease.wait_for_settings(stall_signal)).await.map_err(|error| failed(error, pick))?;
             if lease.may_have_large_windows() {
                 body.expect_grown_window();
             }
@@ -163,7 +163,7 @@ impl Attempt<'_> {
         if (is_write || outgoing.needs_settings()) && lease.liveness().is_unconfirmed() {
             // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
             // sessions.
-            Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(suspicion)))
+            Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(stall_signal)))
                 .await
                 .map_err(|error| failed(error, pick))?;
         }
@@ -174,10 +174,10 @@ impl Attempt<'_> {
         waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| AttemptError::Refused(Error::bad_request(error)))?;
-        // An overdue write is not repeated, but it starts the time after which a standby opens.
+        // A stalled write is not repeated, but it starts the time after which a standby opens.
         let is_watched =
             outgoing.retry_safety().may_repeat(Delivery::Unknown) || destination.service.steering.is_some();
-        let sent = lease.send(request, is_watched.then_some(suspicion)).await;
+        let sent = lease.send(request, is_watched.then_some(stall_signal)).await;
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));

@@ -199,7 +199,7 @@ impl<'a> UpstreamRequest<'a> {
         self.asks_for_protocol() || !matches!(self.body, Replay::Whole(..))
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
+    pub(super) fn is_past_deadline(&self) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= Deadline::now())
     }
 
@@ -261,7 +261,7 @@ impl<'a> UpstreamRequest<'a> {
     fn start_retry_span(&self, plane: &DataPlane, destination: &ServiceDestination, request_peer: &mut RequestPeer) {
         let failure = self.failure.lock().take();
         let Some(trace) = self.trace else { return };
-        // No failure is recorded if the previous attempt was only overdue.
+        // No failure is recorded if the previous attempt was only stalled.
         let (ended, code, reason) =
             failure.unwrap_or_else(|| (SystemTime::now(), 0, "the peer stopped responding".to_owned()));
         let (span, began) = request_peer.span.unwrap_or((trace.span, trace.began));

@@ -39,7 +39,7 @@ use crate::upstream::balance::attempts::{
 use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
 use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::session::{Lease, SessionTarget};
-use crate::upstream::stall::Suspicion;
+use crate::upstream::stall::StallSignal;
 
 /// A byte stream to an instance of a service.
 pub(super) struct UpstreamTunnel {
@@ -147,12 +147,12 @@ pub(super) async fn open_with(
     let affinity = connection_key(service, port, source, balancer);
     let call = BalancerContext { client: source, affinity, ..BalancerContext::default() };
     let mut attempts = Attempts::new(destinations, call, None, rules);
-    let suspicions = Default::default();
-    let mut hedged = HedgeState::new(&suspicions);
-    let start = |mut pick, suspicion| async move {
+    let stall_signals = Default::default();
+    let mut hedged = HedgeState::new(&stall_signals);
+    let start = |mut pick, stall_signal| async move {
         let mut spare = 0..SESSION_RETRIES_MAX;
         loop {
-            match open_at(plane, destination, fields, site, &mut pick, suspicion).await {
+            match open_at(plane, destination, fields, site, &mut pick, stall_signal).await {
                 Err(error) if error.is_session_over() && spare.next().is_some() => {}
                 opened => return (pick, opened),
             }
@@ -204,14 +204,14 @@ fn close_conditions(
     CloseConditions { idle: service.traffic_policy(port.port).tcp.idle_timeout, abort }
 }
 
-/// Opens the tunnel to one upstream. If the response is overdue, reports the stall through `suspicion`.
+/// Opens the tunnel to one upstream. Reports stalls through `stall_signal`.
 async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,
     fields: &PeerFields,
     site: &Arc<Site>,
     pick: &mut Pick,
-    suspicion: &Suspicion,
+    stall_signal: &StallSignal,
 ) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
@@ -224,14 +224,14 @@ async fn open_at(
     let authority =
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
     let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service: name, site };
-    let lease = plane.sessions().lease_stream(callee, suspicion).await?;
+    let lease = plane.sessions().lease_stream(callee, stall_signal).await?;
     pick.restart_timer(Instant::now());
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::CONNECT;
     *request.uri_mut() = Uri::from(authority);
     PeerFields { peer: lease.describe_own(observer), ..fields.clone() }.write(request.headers_mut());
     // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
-    let mut response = lease.send(request, Some(suspicion)).await.map_err(|error| {
+    let mut response = lease.send(request, Some(stall_signal)).await.map_err(|error| {
         let is_session_over = plane.sessions().may_try_another(&lease, &error, pick.key(), name);
         AttemptFailure { is_session_over, ..undelivered_failure(error) }
     })?;

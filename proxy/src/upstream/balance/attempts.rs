@@ -3,7 +3,7 @@
 //!
 //! A request that no upstream received is sent to another; after two failures in a group, it fails over to the next
 //! nearest clusters. A request that was sent is repeated once if that is harmless, or as its route says, within the
-//! retry budget. An overdue attempt continues while other sessions are opened, and a safe request is hedged.
+//! retry budget. A stalled attempt continues while other sessions are opened, and a safe request is hedged.
 //! None of that reaches a closed standby: a call without another way waits for the decision (`standby`).
 
 mod choice;
@@ -30,7 +30,7 @@ use crate::upstream::balance::Pick;
 use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
 use crate::upstream::balance::hangs::CallKind;
 use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
-use crate::upstream::stall::{AttemptStall, Suspicion, WatchOutcome};
+use crate::upstream::stall::{AttemptStall, StallSignal, WatchOutcome};
 
 /// A failure is prompt if it occurs within this time plus [`PROMPT_ROUND_TRIPS`] round trips. Destinations that took
 /// longer to fail are not retried, because the client would wait as long again.
@@ -55,14 +55,14 @@ pub(crate) struct Attempts<'a> {
 
 /// Holds the original attempt, which keeps running while its hedge is in flight. `F` is an attempt's future.
 pub(crate) struct HedgeState<'a, F> {
-    /// The overdue signals: the first for attempts up to the one that was hedged, the second for later attempts.
-    suspicions: &'a [Suspicion; 2],
+    /// The stall signals: the first for attempts up to the one that was hedged, the second for later attempts.
+    stall_signals: &'a [StallSignal; 2],
     earlier: Option<Pin<Box<F>>>,
 }
 
 impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
-    pub(crate) fn new(suspicions: &'a [Suspicion; 2]) -> Self {
-        Self { suspicions, earlier: None }
+    pub(crate) fn new(stall_signals: &'a [StallSignal; 2]) -> Self {
+        Self { stall_signals, earlier: None }
     }
 
     /// Waits for the earlier attempt of a hedged call, if any. Returns its result only if it got a response.
@@ -100,7 +100,7 @@ impl<'a> Attempts<'a> {
     pub(crate) async fn next_result<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
         &mut self,
         hedged: &mut HedgeState<'s, F>,
-        mut start: impl FnMut(Pick, &'s Suspicion) -> F,
+        mut start: impl FnMut(Pick, &'s StallSignal) -> F,
     ) -> Option<F::Output> {
         let mut next = match self.command {
             None if self.destinations.gate.is_none() => self.destinations.pick_first(&self.call, self.began),
@@ -115,23 +115,23 @@ impl<'a> Attempts<'a> {
                 pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
                 self.destinations.report_call(pick.key());
             }
-            let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
-            let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
+            let (to, stall_signal) = (pick.key().clone(), &hedged.stall_signals[usize::from(hedged.earlier.is_some())]);
+            let (mut attempt, mut known) = (Box::pin(start(pick, stall_signal)), None);
             while next.is_none() {
                 // Poll the attempt first, so that a request that was just sent is not cancelled as unsent.
                 tokio::select! {
                     biased;
-                    watched = suspicion.watch_attempt(attempt.as_mut(), known) => match watched {
+                    watched = stall_signal.watch_attempt(attempt.as_mut(), known) => match watched {
                         WatchOutcome::Ended(ended) => {
                             if ended.1.is_ok() {
                                 self.destinations.record_answer(&to);
                             }
                             return Some(ended);
                         }
-                        WatchOutcome::Changed(suspected) => known = suspected,
+                        WatchOutcome::Changed(stall) => known = stall,
                     },
                     Some(ended) = hedged.wait_for_earlier_response() => return Some(ended),
-                    Some(way) = async { Some(Box::pin(self.pick_while_overdue(&to, known?)).await) } => next = Some(way),
+                    Some(way) = async { Some(Box::pin(self.pick_while_stalled(&to, known?)).await) } => next = Some(way),
                 }
             }
             if self.command == Some(AttemptCommand::Hedge) {
@@ -144,10 +144,10 @@ impl<'a> Attempts<'a> {
     /// Picks the first destination once the reports on which the call would skip clusters are current.
     async fn pick_after_reports(&mut self) -> Option<Pick> {
         if self.destinations.gate.is_none() {
-            self.destinations.doubt_empty_clusters();
+            self.destinations.enter_gate_if_reports_are_old();
         }
         if !self.destinations.wait_for_reports(self.engine.rules.deadline).await {
-            self.engine.failure = Some(Box::new(AttemptFailure::report_overdue()));
+            self.engine.failure = Some(Box::new(AttemptFailure::no_current_report()));
             return None;
         }
         self.began = Instant::now();
@@ -212,14 +212,15 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Executes the engine's commands while the attempt at `to` is overdue. Returns the destination to switch or hedge
+    /// Executes the engine's commands while the attempt at `to` is stalled. Returns the destination to switch or hedge
     /// to, and never resolves if there is none.
-    async fn pick_while_overdue(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
+    async fn pick_while_stalled(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
         // A dial inherits the stall of its path, which another service may have had for long.
-        self.destinations.record_overdue(to, stall.since.max(self.began));
-        let (mut way, grave_at) = (None, stall.severe_at);
+        self.destinations.record_stall(to, stall.since.max(self.began));
+        let (mut way, severe_at) = (None, stall.severe_at);
         let found = loop {
-            match (self.step(AttemptEvent::Overdue { grave_at, is_sent, has_alternative: way.is_some() }), way.take()) {
+            match (self.step(AttemptEvent::Stalled { severe_at, is_sent, has_alternative: way.is_some() }), way.take())
+            {
                 (AttemptCommand::FindAlternative, _) => tokio::select! {
                     biased;
                     () = self.destinations.wait_for_change(to) => {}

@@ -61,7 +61,7 @@ impl AttemptOutcome {
     /// the instance only if its delivery is confirmed. Unresponsive sessions are detected by pings
     /// ([`stall`](crate::upstream::stall)).
     pub(crate) fn for_abandoned_call(kind: CallKind, sent: Instant, session: Option<&SessionLiveness>) -> Self {
-        if session.is_none_or(|pulse| pulse.confirms_delivery(sent)) {
+        if session.is_none_or(|liveness| liveness.confirms_delivery(sent)) {
             Self::Abandoned(kind)
         } else {
             Self::Unconfirmed

@@ -10,7 +10,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use tokio::time::{Instant, sleep};
 
 use super::super::dial::FirstMessage;
-use super::super::stall::Suspicion;
+use super::super::stall::StallSignal;
 use super::super::streams::StreamGuard;
 use super::{ANSWER_POLL_INTERVAL, Session, SessionLiveness};
 use crate::http::Body;
@@ -96,13 +96,13 @@ impl Lease {
     ///
     /// # Errors
     /// [`SessionSendError::Refused`], if the session ends first.
-    pub(crate) async fn wait_for_settings(&self, suspicion: &Suspicion) -> Result<(), SessionSendError> {
+    pub(crate) async fn wait_for_settings(&self, stall_signal: &StallSignal) -> Result<(), SessionSendError> {
         let mut heard = self.session.first_message.clone();
         let settled = async { heard.wait_for(|heard| *heard == FirstMessage::Settings).await.map(drop) };
         tokio::select! {
             biased;
             settled = settled => settled.map_err(|_| SessionSendError::Refused),
-            never = self.session.liveness.report_stalls(suspicion.begin_step(false)) => match never {},
+            never = self.session.liveness.report_stalls(stall_signal.begin_step(false)) => match never {},
         }
     }
 
@@ -110,7 +110,7 @@ impl Lease {
     ///
     /// # Errors
     /// [`SessionSendError::NotSent`], if the session ends first.
-    pub(crate) async fn confirm_alive(&self, suspicion: Option<&Suspicion>) -> Result<(), SessionSendError> {
+    pub(crate) async fn confirm_alive(&self, stall_signal: Option<&StallSignal>) -> Result<(), SessionSendError> {
         let ended = async {
             while self.session.is_open() {
                 sleep(ANSWER_POLL_INTERVAL).await;
@@ -120,7 +120,7 @@ impl Lease {
             biased;
             () = self.session.liveness.ping_and_wait() => Ok(()),
             () = ended => Err(SessionSendError::NotSent("the session ended while it was idle".into())),
-            Some(never) = async { Some(self.session.liveness.report_stalls(suspicion?.begin_step(false)).await) } => match never {},
+            Some(never) = async { Some(self.session.liveness.report_stalls(stall_signal?.begin_step(false)).await) } => match never {},
         }
     }
 
@@ -132,25 +132,25 @@ impl Lease {
     }
 
     /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings)
-    /// has succeeded. If the peer becomes unresponsive before the response, that is reported to `suspicion`.
+    /// has succeeded. If the peer becomes unresponsive before the response, that is reported to `stall_signal`.
     ///
     /// # Errors
     /// A [`SessionSendError`], which says whether the peer may have seen the request.
     pub(crate) fn send(
         &self,
         request: Request<Body>,
-        suspicion: Option<&Suspicion>,
+        stall_signal: Option<&StallSignal>,
     ) -> impl Future<Output = Result<Response<Body>, SessionSendError>> + Send {
         let sender = self.session.lock_sender().clone();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {
             let answered = match sent {
-                Ok(ref mut exchange) => match suspicion {
-                    Some(suspicion) => tokio::select! {
+                Ok(ref mut exchange) => match stall_signal {
+                    Some(stall_signal) => tokio::select! {
                         biased;
                         answered = exchange => answered,
-                        never = self.session.liveness.report_stalls(suspicion.begin_step(true)) => match never {},
+                        never = self.session.liveness.report_stalls(stall_signal.begin_step(true)) => match never {},
                     },
                     None => exchange.await,
                 },

@@ -6,7 +6,7 @@
 //! | has open streams that send nothing | ever more rarely, and at least every 3 s |
 //! | is on a path that had a request in the last 5 s | in turn with the path's other sessions |
 //! | carried a write in the last minute | if its path had no ping for 1 s, or it had none itself for 5 s |
-//! | is on a path where another one is overdue | at once |
+//! | is on a path where another one is stalled | at once |
 //! | is none of these | before it gets a request that cannot be repeated |
 
 use std::convert::Infallible;
@@ -196,15 +196,15 @@ impl SessionLiveness {
         loop {
             // Add one for the ping's own write.
             let written = counts().0 + 1;
-            let (sent, patience) = (Instant::now(), self.state.lock().path.hedge_delay(measured));
+            let (sent, hedge_delay) = (Instant::now(), self.state.lock().path.hedge_delay(measured));
             self.state.lock().path.record_ping_sent(sent);
             let mut looked = sent;
             let look = |silence: PingWait| {
                 let before = std::mem::replace(&mut looked, Instant::now());
                 if silence.lasted.is_zero() {
                     self.record_answer(before);
-                } else if silence.lasted >= patience {
-                    self.record_stall(PeerStall::new(silence.since, patience));
+                } else if silence.lasted >= hedge_delay {
+                    self.record_stall(PeerStall::new(silence.since, hedge_delay));
                 }
                 // Use the dial timeout until the peer's first message arrives, because the peer may still be verifying
                 // our certificate.
@@ -284,10 +284,10 @@ impl SessionLiveness {
         state.path.record_answer(at);
         state.answered_at = state.answered_at.max(Some(at));
         self.answered.notify_waiters();
-        if let Some(doubt) = state.stall.take() {
+        if let Some(stall) = state.stall.take() {
             // An answer to a ping sent before the stall also ends the stall.
-            state.answered_at = state.answered_at.max(Some(doubt.since));
-            state.path.record_answer(doubt.since);
+            state.answered_at = state.answered_at.max(Some(stall.since));
+            state.path.record_answer(stall.since);
             self.is_stalled.store(false, Ordering::Release);
             self.changed.notify_waiters();
         }
@@ -321,7 +321,7 @@ mod tests {
         let (near, far) = duplex(1 << 16);
         let (_sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
-        let (pulse, start) = (SessionLiveness::new(Arc::new(PathLiveness::new(true))), Instant::now());
+        let (liveness, start) = (SessionLiveness::new(Arc::new(PathLiveness::new(true))), Instant::now());
         tokio::spawn(async move {
             let mut server = h2::server::Builder::new().handshake::<_, Bytes>(far).await.expect("open");
             for second in 0.. {
@@ -335,12 +335,12 @@ mod tests {
         let pinger = connection.take_pinger();
         tokio::spawn(connection.run());
         let streams = StreamCount::default();
-        pulse.record_use();
-        let mut watching = pin!(pulse.monitor_peer(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
+        liveness.record_use();
+        let mut watching = pin!(liveness.monitor_peer(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
         let mut events = Vec::new();
         loop {
             let is_dead = tokio::select! {
-                () = pulse.changed.notified() => false,
+                () = liveness.changed.notified() => false,
                 () = &mut watching => true,
             };
             events.push(start.elapsed().as_millis());
@@ -364,10 +364,10 @@ mod tests {
 
     /// Opens a session on `path`, to a peer that answers for the time `answers_for`.
     async fn session_that_freezes(path: &Arc<PathLiveness>, answers_for: Duration) -> Arc<SessionLiveness> {
-        let ((near, far), pulse) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
+        let ((near, far), liveness) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
         let (sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
-        let (pinger, watched) = (connection.take_pinger(), pulse.clone());
+        let (pinger, watched) = (connection.take_pinger(), liveness.clone());
         tokio::spawn(connection.run());
         tokio::spawn(async move {
             let _sender = sender;
@@ -385,29 +385,30 @@ mod tests {
                 )
                 .await
         });
-        pulse
+        liveness
     }
 
     #[tokio::test(start_paused = true)]
     async fn sessions_on_a_path_ping_in_rotation_and_need_a_ping_after_idling() {
         let (path, second) = (Arc::new(PathLiveness::new(true)), Duration::from_secs(1));
-        let pulses = futures_util::future::join_all((0..16).map(|_| responsive_session(&path))).await;
+        let sessions = futures_util::future::join_all((0..16).map(|_| responsive_session(&path))).await;
         let pinged_within = async |time| {
             let began = Instant::now();
             sleep(time).await;
-            pulses.iter().filter(|pulse| pulse.has_answered_since(began)).count()
+            sessions.iter().filter(|liveness| liveness.has_answered_since(began)).count()
         };
         sleep(IDLE_PING_INTERVAL / 2).await;
         for _ in 0..20 {
-            pulses[0].record_use();
+            sessions[0].record_use();
             assert!(
-                (3..=5).contains(&pinged_within(second).await) && !pulses.iter().any(|pulse| pulse.is_unconfirmed())
+                (3..=5).contains(&pinged_within(second).await)
+                    && !sessions.iter().any(|liveness| liveness.is_unconfirmed())
             );
         }
         sleep(6 * second).await;
-        assert!(pinged_within(50 * second).await == 0 && pulses.iter().all(|pulse| pulse.is_unconfirmed()));
-        pulses[3].ping_and_wait().await;
-        assert!(!pulses[3].is_unconfirmed() && pulses[4].is_unconfirmed());
+        assert!(pinged_within(50 * second).await == 0 && sessions.iter().all(|liveness| liveness.is_unconfirmed()));
+        sessions[3].ping_and_wait().await;
+        assert!(!sessions[3].is_unconfirmed() && sessions[4].is_unconfirmed());
         path.record_stall(Instant::now());
         assert_eq!(pinged_within(PING_CHECK_INTERVAL).await, 16);
     }

@@ -72,13 +72,13 @@ impl Session {
             fallback,
             migrator,
         } = opened;
-        let pulse = Arc::new(SessionLiveness::new(path));
+        let liveness = Arc::new(SessionLiveness::new(path));
         let session = Arc::new(Self {
             sender: Mutex::new(sender),
             peer,
             renewals,
             first_message: first_message.clone(),
-            liveness: pulse.clone(),
+            liveness: liveness.clone(),
             flow,
             fallback,
             streams: Arc::default(),
@@ -95,13 +95,13 @@ impl Session {
                 moved.inc();
                 // Retire the migrated session: the pool and the path still track it under its old address.
                 own.upgrade().inspect(|session| session.retire());
-                pulse.leave_path();
+                liveness.leave_path();
             };
             let moving = async {
                 if let Some(moves) = migrator { OnWake::new(moves.run(on_move)).await } else { pending().await }
             };
             tokio::select! {
-                () = pulse.monitor_peer(pinger, round_trip, word, &streams) => {}
+                () = liveness.monitor_peer(pinger, round_trip, word, &streams) => {}
                 never = moving => match never {},
             }
         });

@@ -1,4 +1,4 @@
-//! Chooses the destination of each attempt, and finds an alternative while an attempt is overdue.
+//! Chooses the destination of each attempt, and finds an alternative while an attempt is stalled.
 //!
 //! Dials are raced, but requests are not: a request moves only to a destination whose session is open. The dial that
 //! the request abandons continues in the pool.
@@ -22,7 +22,7 @@ use crate::upstream::balance::hangs::CallKind;
 use crate::upstream::balance::locality::standby::StandbyGate;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{SessionPool, SessionReadiness, SessionTarget};
-use crate::upstream::stall::{Suspicion, WatchOutcome};
+use crate::upstream::stall::{StallSignal, WatchOutcome};
 
 /// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
 /// together are usually close together, and a request has few attempts.
@@ -87,7 +87,7 @@ impl TriedDestinations {
         matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
     }
 
-    /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
+    /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are stalled at this level.
     pub(crate) fn is_level_exhausted(&self, level: Proximity) -> bool {
         let failed = self.destinations.iter().map(|tried| tried.proximity);
         let all = failed.chain(self.racing.iter().map(|(_, proximity)| *proximity));
@@ -224,13 +224,13 @@ impl OpenDestinations<'_> {
         Some(instead)
     }
 
-    /// Returns the first destination whose session responds, which may be `suspect` itself. `since` is when `suspect`
-    /// stopped responding. Each probe that fails or is overdue starts a probe of another destination. If none responds,
+    /// Returns the first destination whose session responds, which may be `stalled` itself. `since` is when `stalled`
+    /// stopped responding. Each probe that fails or stalls starts a probe of another destination. If none responds,
     /// this never resolves.
     pub(super) async fn find_responsive(
         &self,
         tried: &TriedDestinations,
-        suspect: &UpstreamKey,
+        stalled: &UpstreamKey,
         since: Instant,
     ) -> Pick {
         let Destinations { sessions, site, service, .. } = self.all;
@@ -246,14 +246,14 @@ impl OpenDestinations<'_> {
             let is_alive = {
                 let callee =
                     SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
-                // At the suspect's address, require a recent response: other sessions may not have noticed yet that the
+                // At the stalled address, require a recent response: other sessions may not have noticed yet that the
                 // gateway hangs.
-                let (since, suspicion) =
-                    ((callee.key.address() == suspect.address()).then_some(since), Suspicion::default());
-                let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
-                let first = suspicion.watch_attempt(alive.as_mut(), None).await;
-                if !matches!(first, WatchOutcome::Ended(true)) && callee.key != suspect {
-                    self.record_overdue(callee.key, Instant::now());
+                let (since, stall_signal) =
+                    ((callee.key.address() == stalled.address()).then_some(since), StallSignal::default());
+                let mut alive = pin!(sessions.is_alive(callee, since, &stall_signal));
+                let first = stall_signal.watch_attempt(alive.as_mut(), None).await;
+                if !matches!(first, WatchOutcome::Ended(true)) && callee.key != stalled {
+                    self.record_stall(callee.key, Instant::now());
                     wants_next.notify_one();
                 }
                 if let WatchOutcome::Ended(is_alive) = first { is_alive } else { alive.await }
@@ -261,11 +261,11 @@ impl OpenDestinations<'_> {
             is_alive.then_some(pick)
         };
         let (mut avoided, mut probes) = (tried.clone(), FuturesUnordered::new());
-        let mut next = self.pick_by_key(suspect).or_else(|| self.pick_other(tried, since));
+        let mut next = self.pick_by_key(stalled).or_else(|| self.pick_other(tried, since));
         loop {
             if let Some(pick) = next.take() {
-                // The suspect is already overdue, so probe the next destination at once.
-                if pick.key() == suspect {
+                // This destination is already stalled, so probe the next destination at once.
+                if pick.key() == stalled {
                     wants_next.notify_one();
                 }
                 let shares_path = avoided.racing.iter().any(|(key, _)| key.path() == pick.key().path());

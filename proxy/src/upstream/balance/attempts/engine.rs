@@ -81,9 +81,9 @@ pub(super) enum AttemptEvent {
     RetriableResponse,
     /// All destinations were tried. `has_prompt_failure` says whether one failed fast enough to be worth a retry.
     AllTried { has_prompt_failure: bool },
-    /// The attempt's peer is [unresponsive](crate::upstream::stall). `has_alternative` says whether another session
+    /// The attempt's peer is [stalled](crate::upstream::stall). `has_alternative` says whether another session
     /// has responded.
-    Overdue { grave_at: Instant, is_sent: bool, has_alternative: bool },
+    Stalled { severe_at: Instant, is_sent: bool, has_alternative: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,13 +94,13 @@ pub(super) enum AttemptCommand {
     Revisit(Option<Instant>),
     /// Wait until this time, then begin a new round of attempts: the active site may be back, or its standby open.
     Hold(Instant),
-    /// Open sessions to alternative destinations, and raise `Overdue` again when one of them responds.
+    /// Open sessions to alternative destinations, and raise `Stalled` again when one of them responds.
     FindAlternative,
     /// Cancel the attempt, and send to the alternative destination.
     Switch,
     /// Keep the attempt running, and also send to the alternative destination. The first response wins.
     Hedge,
-    /// Let the attempt go on, and report `Overdue` again at this time.
+    /// Let the attempt go on, and report `Stalled` again at this time.
     Wait(Option<Instant>),
     /// Begin no further attempt, and fail with [`Engine::failure`].
     Fail,
@@ -171,8 +171,8 @@ impl<'a> Engine<'a> {
             AttemptEvent::AllTried { .. } => self
                 .backoff(self.attempts - 1, RetryCost::SpareRetry, &mut inputs)
                 .map_or(AttemptCommand::Fail, |at| AttemptCommand::Revisit(Some(at))),
-            AttemptEvent::Overdue { grave_at, is_sent, has_alternative } => {
-                self.handle_overdue(grave_at, is_sent, has_alternative, &mut inputs)
+            AttemptEvent::Stalled { severe_at, is_sent, has_alternative } => {
+                self.handle_stall(severe_at, is_sent, has_alternative, &mut inputs)
             }
         };
         match command {
@@ -244,9 +244,9 @@ impl<'a> Engine<'a> {
             .map_or(AttemptCommand::Fail, |at| AttemptCommand::Send(Some(at)))
     }
 
-    fn handle_overdue(
+    fn handle_stall(
         &mut self,
-        grave_at: Instant,
+        severe_at: Instant,
         is_sent: bool,
         has_alternative: bool,
         inputs: &mut EngineInputs<'_>,
@@ -254,10 +254,10 @@ impl<'a> Engine<'a> {
         let is_free = !is_sent || self.rules.safety == RetrySafety::Connection;
         let may_hedge =
             self.rules.safety.may_repeat(Delivery::Unknown) && self.redeliveries == 0 && self.redeliveries_max() > 0;
-        // A new attempt takes a streamed body away from the running attempt, so wait until the peer is long overdue.
+        // A new attempt takes a streamed body away from the running attempt, so wait until the stall is severe.
         let not_before = match inputs.payload {
             Payload::Streamed(sent) if !is_free => {
-                grave_at + UPLOAD_TIME_PER_BYTE * u32::try_from(sent).unwrap_or(u32::MAX)
+                severe_at + UPLOAD_TIME_PER_BYTE * u32::try_from(sent).unwrap_or(u32::MAX)
             }
             _ => inputs.now,
         };
@@ -295,8 +295,8 @@ mod tests {
     use super::*;
 
     /// Each row has a call, its events, and the expected command after each event. `@` gives a command's time in
-    /// milliseconds; `$` marks a normal charge to the retry budget, and `¢` a `SpareRetry`. `silent` is an overdue
-    /// attempt that was sent, `waiting` is an overdue attempt that was not, and `+way` means that an alternative
+    /// milliseconds; `$` marks a normal charge to the retry budget, and `¢` a `SpareRetry`. `silent` is a stalled
+    /// attempt that was sent, `waiting` is a stalled attempt that was not, and `+way` means that an alternative
     /// session has responded.
     const TABLE: &str = "
         POST                 | refused busy refused refused refused refused | send send send send send fail
@@ -313,7 +313,7 @@ mod tests {
         POST standby         | busy slow                                    | send fail
         POST standby         | reset refused                                | fail fail
         POST standby lost    | refused                                      | fail
-        POST standby grave   | no-session                                   | fail
+        POST standby severe  | no-session                                   | fail
         GET standby deadline | no-session                                   | fail
         GET standby          | reset slow reset                             | send@24$ hold@250 fail
         PUT                  | closed closed                                | send@24$ fail
@@ -321,13 +321,13 @@ mod tests {
         PUT                  | timeout                                      | fail
         PUT                  | silent silent+way                            | wait wait
         DELETE               | silent+way reset                             | wait fail
-        PUT streamed grave   | silent+way                                   | wait
+        PUT streamed severe  | silent+way                                   | wait
         GET                  | reset prompt refused timeout                 | send@24$ revisit send fail
         GET no-budget        | reset                                        | fail
         GET                  | silent silent+way silent+way reset           | find hedge$ wait fail
-        GET no-budget grave  | silent+way waiting+way                       | wait@500 switch
+        GET no-budget severe | silent+way waiting+way                       | wait@500 switch
         GET streamed         | silent+way                                   | wait@608
-        GET streamed grave   | silent+way                                   | switch$
+        GET streamed severe  | silent+way                                   | switch$
         GET lost             | silent+way                                   | wait
         GET retry=0          | silent+way reset                             | wait fail
         PUT retry=2          | silent+way reset timeout reset               | wait send@24$ send@49$ fail
@@ -335,7 +335,7 @@ mod tests {
         POST retry=5         | listed listed listed listed listed listed    | send@24$ send@49$ send@99$ send@199$ send@249$ fail
         connection no-budget | silent silent+way silent+way refused         | find switch switch send";
 
-    fn event(name: &str, grave_at: Instant) -> AttemptEvent {
+    fn event(name: &str, severe_at: Instant) -> AttemptEvent {
         let failed = |delivery, status| {
             let status = StatusCode::from_u16(status).expect("a status");
             AttemptEvent::Failed(Box::new(AttemptFailure { delivery, status, ..AttemptFailure::no_capacity(name) }))
@@ -349,8 +349,8 @@ mod tests {
             "timeout" => failed(Delivery::Unknown, 504),
             "listed" => AttemptEvent::RetriableResponse,
             "prompt" | "slow" => AttemptEvent::AllTried { has_prompt_failure: name == "prompt" },
-            _ => AttemptEvent::Overdue {
-                grave_at,
+            _ => AttemptEvent::Stalled {
+                severe_at,
                 is_sent: name.starts_with("silent"),
                 has_alternative: name.ends_with("+way"),
             },
@@ -360,7 +360,7 @@ mod tests {
     /// Returns the commands, and the reason that the client gets.
     fn run(call: &str, events: &str) -> (String, Option<String>) {
         let (start, has, budget) = (Instant::now(), |word| call.contains(word), RetryBudget::default());
-        let (grave_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("grave").into()));
+        let (severe_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("severe").into()));
         let method = call.split(' ').next().and_then(|method| method.parse().ok()).expect("a method");
         let safety = if has("connection") { RetrySafety::Connection } else { RetrySafety::from_method(&method) };
         let attempts = call.split_once('=').map(|(_, attempts)| attempts.parse().expect("a number"));
@@ -374,14 +374,14 @@ mod tests {
         let payloads = [("streamed", Payload::Streamed(1_000)), ("lost", Payload::NotReplayable)];
         let payload = payloads.into_iter().find(|(word, _)| has(word)).map_or(Payload::Whole, |(_, payload)| payload);
         let mut engine = Engine::new(AttemptPolicy { safety, retry: retry.as_ref(), budget: &budget, deadline });
-        engine.holds_until = has("standby").then_some(grave_at);
+        engine.holds_until = has("standby").then_some(severe_at);
         let commands = events.split(' ').map(|name| {
             let mut paid = "";
             let try_charge = &mut |cost| {
                 (!has("no-budget")).then(|| paid = if cost == RetryCost::Retry { "$" } else { "¢" }).is_some()
             };
             let (word, at) =
-                match engine.step(event(name, grave_at), EngineInputs { now, random: 0xFFFF, payload, try_charge }) {
+                match engine.step(event(name, severe_at), EngineInputs { now, random: 0xFFFF, payload, try_charge }) {
                     AttemptCommand::Send(at) => ("send", at),
                     AttemptCommand::Revisit(at) => ("revisit", at),
                     AttemptCommand::Hold(at) => ("hold", Some(at)),

@@ -57,7 +57,7 @@ impl AttemptFailure {
     }
 
     /// The failure of a call whose timeout ends while it waits for a cluster's health report.
-    pub(super) fn report_overdue() -> Self {
+    pub(super) fn no_current_report() -> Self {
         Self::not_delivered(
             Cause::Connection,
             "a cluster that had no healthy instance has not sent a current report yet",

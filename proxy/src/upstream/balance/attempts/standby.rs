@@ -26,10 +26,10 @@ impl<'a> OpenDestinations<'a> {
     }
 
     /// Gives a call without any destination a gate, if a cluster's report of that may be outdated.
-    pub(super) fn doubt_empty_clusters(&mut self) {
+    pub(super) fn enter_gate_if_reports_are_old(&mut self) {
         let Destinations { traffic, service, port, .. } = self.all;
-        let has_doubt = decide_standby(service, port, |_| None).clusters_to_ask().next().is_some();
-        self.gate = has_doubt.then(|| StandbyGate::enter(traffic, service, port));
+        let has_outdated_report = decide_standby(service, port, |_| None).clusters_to_ask().next().is_some();
+        self.gate = has_outdated_report.then(|| StandbyGate::enter(traffic, service, port));
     }
 
     pub(super) fn open_clusters(&self) -> Option<Arc<OpenClusters>> {
@@ -54,15 +54,15 @@ impl<'a> OpenDestinations<'a> {
         Some(standby_delay(&open.service, WAIT_ROUND_TRIP_MAX))
     }
 
-    /// Keeps the cluster of `overdue` under suspicion until the open destinations change.
-    pub(super) async fn wait_for_change(&self, overdue: &UpstreamKey) {
+    /// Keeps the cluster of `stalled` suspected until the open destinations change.
+    pub(super) async fn wait_for_change(&self, stalled: &UpstreamKey) {
         let Some(before) = self.open_clusters() else { return pending().await };
         loop {
             sleep(DECISION_POLL_INTERVAL).await;
             if !Arc::ptr_eq(&before.service, &self.current_service()) {
                 return;
             }
-            self.record_overdue(overdue, Instant::now());
+            self.record_stall(stalled, Instant::now());
         }
     }
 
@@ -78,7 +78,7 @@ impl<'a> OpenDestinations<'a> {
         }
     }
 
-    pub(super) fn record_overdue(&self, key: &UpstreamKey, since: Instant) {
+    pub(super) fn record_stall(&self, key: &UpstreamKey, since: Instant) {
         self.record_unanswered(&UnansweredAttempt { key, since, is_refusal: false });
     }
 

@@ -44,9 +44,9 @@ async fn run_failing_get(
     let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
     let rules =
         AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-    let (mut attempts, suspicions) =
+    let (mut attempts, stall_signals) =
         (Attempts::new(destinations, BalancerContext::default(), None, rules), Default::default());
-    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&suspicions));
+    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&stall_signals));
     let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
     while let Some((pick, _)) = attempts.next_result(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
@@ -157,12 +157,12 @@ async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
         let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
         let rules =
             AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-        let (mut attempts, suspicions) = (
+        let (mut attempts, stall_signals) = (
             Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules),
             Default::default(),
         );
         let start = |pick, _| std::future::ready((pick, Ok::<(), ()>(())));
-        let (pick, _) = attempts.next_result(&mut HedgeState::new(&suspicions), start).await.expect("an attempt");
+        let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
         attempts.record_ending(&pick, ending);
     }
     assert_eq!(balancer.ejections(Instant::now()).len(), 1);

@@ -70,7 +70,7 @@ pub(in crate::upstream::balance) struct StandbyGate {
     state: Arc<Mutex<GateState>>,
 }
 
-/// An attempt that failed or is overdue.
+/// An attempt that failed or is stalled.
 pub(in crate::upstream::balance) struct UnansweredAttempt<'a> {
     pub(in crate::upstream::balance) key: &'a UpstreamKey,
     pub(in crate::upstream::balance) since: Instant,

@@ -2,7 +2,7 @@
 //!
 //! | state | event | next |
 //! | --- | --- | --- |
-//! | reachable | an attempt fails or is overdue | suspected, and probes begin |
+//! | reachable | an attempt fails or is stalled | suspected, and probes begin |
 //! | suspected | the delay is over, and each instance is silent or has refused a call since | unreachable |
 //! | suspected, unreachable | a probe reaches an instance that has refused no call | reachable |
 //! | unreachable, without refusals | another such cluster answers | suspected, with a new delay |

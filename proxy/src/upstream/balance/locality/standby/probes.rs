@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ClusterOutage, StandbyGate};
 use crate::upstream::session::{SessionPool, SessionTarget};
-use crate::upstream::stall::Suspicion;
+use crate::upstream::stall::StallSignal;
 
 /// The length of a round of probes before the decision, and after it. A dial that takes longer continues in the pool.
 const SUSPECTED_ROUND: Duration = Duration::from_millis(250);
@@ -47,7 +47,7 @@ pub(super) struct OutageProbes {
 
 impl OutageProbes {
     pub(super) async fn run(mut self) {
-        // The answer to another call ends most suspicions sooner.
+        // The answer to another call ends most suspected outages sooner.
         sleep(SUSPECTED_ROUND).await;
         let mut widths = FIRST_ROUND_WIDTHS.into_iter();
         let mut redial_at = Some(self.since + standby_delay(&self.service, Duration::ZERO).saturating_sub(REDIAL_LEAD));
@@ -113,7 +113,7 @@ impl OutageProbes {
         let key = destination.key(self.gate.port);
         let callee = SessionTarget { destination, key: &key, service: &self.service.name, site: &self.site };
         let is_alive = !destination.has_session()
-            || self.sessions.is_alive(callee, Some(self.noticed_at), &Suspicion::default()).await;
+            || self.sessions.is_alive(callee, Some(self.noticed_at), &StallSignal::default()).await;
         is_alive.then_some(key)
     }
 
