@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use attempt::Attempt;
+use attempt::{Attempt, AttemptState};
 pub(super) use attempt::{AttemptError, check_delivery};
 use http::{Response, StatusCode};
 use http_body::Body as _;
@@ -24,7 +24,6 @@ use isthmus_model::view::{Service, Site};
 use mirror::MirrorContext;
 use outgoing::UpstreamRequest;
 pub(crate) use own_request::OwnRequest;
-use parking_lot::Mutex;
 use watch::RespondingAttempt;
 
 use super::affinity;
@@ -43,17 +42,13 @@ use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::CallProtocol;
 use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
-use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, AttemptPolicy, Attempts, Delivery, Destinations, HedgeState};
+use crate::upstream::balance::attempts::{
+    AttemptFailure, AttemptPolicy, AttemptStart, Attempts, Delivery, Destinations, HedgeState,
+};
 use crate::upstream::balance::circuit_breaker::ResourceKind;
 use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
-use crate::upstream::session::SESSIONS_USUAL;
-
-/// How many further sessions an attempt tries if its session is closing. Even if all of the usual pooled sessions are
-/// closing, the last try gets a new session.
-pub(super) const SESSION_RETRIES_MAX: usize = SESSIONS_USUAL;
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -135,16 +130,23 @@ async fn send_with_retries(
     let stall_signals = Default::default();
     let mut hedged = HedgeState::new(&stall_signals);
     loop {
-        let start = |pick: Pick, stall_signal| {
-            if !std::mem::take(&mut is_first) {
-                rejection = None;
-                outgoing.record_retry(plane, destination, other);
-            }
-            other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
-            let pair = Mutex::default();
-            Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, stall_signal }.run(pick)
+        let start = |start, stall_signal| {
+            let state = match start {
+                AttemptStart::Resend(state) => state,
+                AttemptStart::New(pick) => {
+                    if !std::mem::take(&mut is_first) {
+                        rejection = None;
+                        outgoing.record_retry(plane, destination, other);
+                    }
+                    other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
+                    AttemptState::begin(pick, outgoing)
+                }
+            };
+            Attempt { plane, destination, authority, site: &site, outgoing, protocol, stall_signal }.run(state)
         };
-        let Some(((pick, pair), result)) = attempts.next_result(&mut hedged, start).await else { break };
+        let Some((AttemptState { pick, pair, .. }, result)) = attempts.next_result(&mut hedged, start).await else {
+            break;
+        };
         other.record_attempt_end(cluster_of(&pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {

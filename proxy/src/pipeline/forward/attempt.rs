@@ -8,11 +8,10 @@ use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::service::Endpoint;
 use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
-use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
+use super::UpstreamRequest;
 use super::watch::PendingAttempt;
-use super::{SESSION_RETRIES_MAX, UpstreamRequest};
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::strip_response;
 use crate::http::fields::{DeliveryStatus, take_delivery_status, take_peer};
@@ -24,9 +23,9 @@ use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
 use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety};
+use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety, SessionFailure};
 use crate::upstream::balance::circuit_breaker::ResourceKind;
-use crate::upstream::session::{Lease, SessionTarget};
+use crate::upstream::session::{Lease, SessionLiveness, SessionTarget};
 use crate::upstream::stall::StallSignal;
 
 /// One attempt at one upstream.
@@ -38,33 +37,46 @@ pub(super) struct Attempt<'a> {
     pub(super) outgoing: &'a UpstreamRequest<'a>,
     /// The protocol in metrics; `None` if the attempt is not counted.
     pub(super) protocol: Option<CallProtocol>,
-    /// The workload pair that the attempt is counted in, once another data plane has responded.
-    pub(super) pair: Mutex<Option<Arc<Pair>>>,
     /// Reports a stall of the dial, or of the session that carries a safe request.
     pub(super) stall_signal: &'a StallSignal,
 }
 
-/// A finished attempt's destination, and the metrics of its source and destination workloads.
-type CompletedAttempt = (Pick, Option<Arc<Pair>>);
+/// The state of an attempt that outlasts a resend on another session.
+pub(super) struct AttemptState {
+    pub(super) pick: Pick,
+    /// The workload pair that the attempt is counted in, once another data plane has responded.
+    pub(super) pair: Option<Arc<Pair>>,
+    /// The session that carried the request last, if any did.
+    pub(super) session: Option<Arc<SessionLiveness>>,
+    /// The end of the request's timeout or of the attempt's own, whichever is earlier.
+    deadline: Option<Deadline>,
+}
+
+impl AttemptState {
+    /// Begins an attempt, and marks the request as not sent.
+    pub(super) fn begin(pick: Pick, outgoing: &UpstreamRequest<'_>) -> Self {
+        outgoing.is_sent.store(false, Ordering::Relaxed);
+        let own_deadline = outgoing.attempt_timeout.map(|timeout| Deadline::now() + timeout);
+        let deadline = outgoing.deadline.into_iter().chain(own_deadline).min();
+        Self { pick, pair: None, session: None, deadline }
+    }
+}
 
 impl Attempt<'_> {
-    pub(super) async fn run(self, mut pick: Pick) -> (CompletedAttempt, Result<Response<Body>, AttemptError>) {
+    pub(super) async fn run(self, mut state: AttemptState) -> (AttemptState, Result<Response<Body>, AttemptError>) {
         let result = {
-            let mut waiting = PendingAttempt::new(&mut pick, self.outgoing, self.destination.port.port);
+            let mut waiting = PendingAttempt::new(&mut state, self.outgoing, self.destination.port.port);
             let result = self.send_with_timeout(&mut waiting).await;
             waiting.mark_finished();
             result
         };
-        ((pick, self.pair.into_inner()), result)
+        (state, result)
     }
 
     async fn send_with_timeout(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
-        let UpstreamRequest { deadline, attempt_timeout, is_sent, .. } = self.outgoing;
-        is_sent.store(false, Ordering::Relaxed);
-        let own = attempt_timeout.map(|timeout| Deadline::now() + timeout);
-        let sent = match deadline.iter().chain(&own).min() {
+        let sent = match waiting.state.deadline {
             Some(deadline) => {
-                let sent = Box::pin(timeout_at(*deadline, self.send(waiting))).await;
+                let sent = Box::pin(timeout_at(deadline, self.send(waiting))).await;
                 sent.unwrap_or_else(|_| {
                     let is_unconfirmed = waiting.is_timeout_unconfirmed(&self.destination.service);
                     Err(self.outgoing.timeout_error(is_unconfirmed).into())
@@ -74,10 +86,10 @@ impl Attempt<'_> {
         };
         let mut response = sent?;
         if self.outgoing.body.is_upload() {
-            waiting.pick.ignore_latency();
+            waiting.state.pick.ignore_latency();
         }
         if let Some(private) = self.outgoing.private {
-            private.set_destination(waiting.pick.key().clone());
+            private.set_destination(waiting.state.pick.key().clone());
         }
         strip_response(&mut response);
         Ok(response)
@@ -86,12 +98,12 @@ impl Attempt<'_> {
     async fn send(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
         let UpstreamRequest { is_http2, body, .. } = self.outgoing;
         if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) =
-            (&*waiting.pick.destination, waiting.pick.key())
+            (&*waiting.state.pick.destination, waiting.state.pick.key())
             && endpoint.sidecar_port.is_none()
         {
             let (address, request) = (*address, || self.outgoing.build_request());
             let Self { plane, destination, outgoing, .. } = self;
-            let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
+            let istio = self.istio_pool(endpoint, &mut waiting.state.pair).map_err(AttemptError::Refused)?;
             if is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.application_pool()).try_connect(address).await;
                 return connected
@@ -112,22 +124,16 @@ impl Attempt<'_> {
                 .await;
             return sent.map_err(|error| error.into_attempt_error(*is_http2));
         }
-        let mut spare = 0..SESSION_RETRIES_MAX;
-        loop {
-            match self.send_over_session(waiting).await {
-                Err(error) if error.is_session_over() && body.is_intact() && spare.next().is_some() => {}
-                ended => return ended,
-            }
-        }
+        self.send_over_session(waiting).await
     }
 
-    /// Returns the connections to `endpoint` if it has a sidecar of Istio, and counts the attempt for its workload.
-    fn istio_pool(&self, endpoint: &Endpoint) -> Result<Option<ApplicationPool>, Error> {
+    /// Returns the connections to `endpoint` if it has a sidecar of Istio, and sets `pair` to its workload.
+    fn istio_pool(&self, endpoint: &Endpoint, pair: &mut Option<Arc<Pair>>) -> Result<Option<ApplicationPool>, Error> {
         let Self { plane, destination, outgoing, .. } = self;
         let (ingress, client) = (outgoing.ingress.as_ref(), outgoing.client_address);
         let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
         let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
-        let pair = self.protocol.map(|protocol| {
+        *pair = self.protocol.map(|protocol| {
             let instance = plane.observer().istio_instance_end(&endpoint.workload);
             plane.observer().outbound_pair(
                 protocol,
@@ -135,13 +141,12 @@ impl Attempt<'_> {
                 instance,
             )
         });
-        *self.pair.lock() = pair;
         Ok(Some(pool))
     }
 
     async fn send_over_session(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
-        let Self { plane, destination, authority, site, outgoing, protocol, pair, stall_signal } = self;
-        let (body, pick) = (&outgoing.body, &*waiting.pick);
+        let Self { plane, destination, authority, site, outgoing, protocol, stall_signal } = self;
+        let (body, pick) = (&outgoing.body, &waiting.state.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
         let pending = pick.try_acquire(ResourceKind::Pending).map_err(AttemptFailure::no_capacity)?;
         let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service, site };
@@ -178,10 +183,10 @@ impl Attempt<'_> {
         let is_watched =
             outgoing.retry_safety().may_repeat(Delivery::Unknown) || destination.service.steering.is_some();
         let sent = lease.send(request, is_watched.then_some(stall_signal)).await;
-        let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
+        let mut response = sent.map_err(|error| failed(error, &waiting.state.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
-        *pair.lock() = counted;
+        waiting.state.pair = counted;
         check_delivery(&mut response, &lease)?;
         HeaderCase::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
@@ -204,8 +209,8 @@ impl<T: Into<AttemptFailure>> From<T> for AttemptError {
     }
 }
 
-impl AttemptError {
-    pub(in crate::pipeline) fn is_session_over(&self) -> bool {
+impl SessionFailure for AttemptError {
+    fn is_session_over(&self) -> bool {
         matches!(self, Self::Failed(failure) if failure.is_session_over)
     }
 }

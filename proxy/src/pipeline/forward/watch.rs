@@ -1,7 +1,6 @@
 //! Reports to the balancer the outcomes that an attempt's result does not cover: the client disconnects, or the
 //! response fails after its headers.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::Response;
@@ -10,7 +9,7 @@ use isthmus_model::decision::plan::standby::has_standby;
 use isthmus_model::view::Service;
 use tokio::time::Instant;
 
-use super::UpstreamRequest;
+use super::{AttemptState, UpstreamRequest};
 use crate::http::Body;
 use crate::http::body::BodyError;
 use crate::http::body_guard::{BodyEnd, BodyGuard};
@@ -26,33 +25,31 @@ use crate::upstream::session::{Lease, SessionLiveness};
 /// An attempt that waits for its response. A drop before [`mark_finished`](Self::mark_finished) means that the client
 /// has disconnected, or that another attempt has won.
 pub(super) struct PendingAttempt<'a> {
-    pub(super) pick: &'a mut Pick,
+    pub(super) state: &'a mut AttemptState,
     outgoing: Option<&'a UpstreamRequest<'a>>,
     port: u16,
-    /// The session that carries the request, if any does.
-    session: Option<Arc<SessionLiveness>>,
 }
 
 impl<'a> PendingAttempt<'a> {
-    pub(super) fn new(pick: &'a mut Pick, outgoing: &'a UpstreamRequest<'a>, port: u16) -> Self {
-        Self { pick, outgoing: Some(outgoing), port, session: None }
+    pub(super) fn new(state: &'a mut AttemptState, outgoing: &'a UpstreamRequest<'a>, port: u16) -> Self {
+        Self { state, outgoing: Some(outgoing), port }
     }
 
     /// Records that the request is sent through the session of `lease`.
     pub(super) fn record_sent(&mut self, lease: &Lease) {
-        self.pick.restart_timer(Instant::now());
-        self.session = Some(lease.liveness().clone());
+        self.state.pick.restart_timer(Instant::now());
+        self.state.session = Some(lease.liveness().clone());
     }
 
     /// Whether a timeout may be the network's fault. Beside a standby, which errors can open, that holds until the
     /// request is known to have arrived: a route's timeout can be shorter than the time in which pings detect a loss.
     pub(super) fn is_timeout_unconfirmed(&self, service: &Service) -> bool {
-        let session = self.session.as_deref();
+        let session = self.state.session.as_deref();
         if !has_standby(service, self.port) {
             return session.is_some_and(SessionLiveness::is_stalled);
         }
         let is_sent = self.outgoing.is_some_and(|outgoing| outgoing.is_sent.load(Ordering::Relaxed));
-        !is_sent || session.is_some_and(|session| !session.confirms_delivery(self.pick.waiting_since()))
+        !is_sent || session.is_some_and(|session| !session.confirms_delivery(self.state.pick.waiting_since()))
     }
 
     pub(super) fn mark_finished(&mut self) {
@@ -65,8 +62,12 @@ impl Drop for PendingAttempt<'_> {
         let Some(outgoing) = self.outgoing else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::from_call(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
-            let ending = AttemptOutcome::for_abandoned_call(kind, self.pick.waiting_since(), self.session.as_deref());
-            self.pick.record_ending(ending, Instant::now());
+            let ending = AttemptOutcome::for_abandoned_call(
+                kind,
+                self.state.pick.waiting_since(),
+                self.state.session.as_deref(),
+            );
+            self.state.pick.record_ending(ending, Instant::now());
         }
     }
 }

@@ -30,11 +30,11 @@ use crate::pipeline::affinity::connection_key;
 use crate::pipeline::authorize::{DirectCall, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
-use crate::pipeline::forward::{AttemptError, SESSION_RETRIES_MAX, check_delivery, no_response_error};
+use crate::pipeline::forward::{AttemptError, check_delivery, no_response_error};
 use crate::upstream::application::CONNECT_WITHIN;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{
-    AttemptFailure, AttemptPolicy, Attempts, BalancerContext, Destinations, HedgeState, RetrySafety,
+    AttemptFailure, AttemptPolicy, AttemptStart, Attempts, BalancerContext, Destinations, HedgeState, RetrySafety,
 };
 use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
 use crate::upstream::balance::outcome::AttemptOutcome;
@@ -149,13 +149,11 @@ pub(super) async fn open_with(
     let mut attempts = Attempts::new(destinations, call, None, rules);
     let stall_signals = Default::default();
     let mut hedged = HedgeState::new(&stall_signals);
-    let start = |mut pick, stall_signal| async move {
-        let mut spare = 0..SESSION_RETRIES_MAX;
-        loop {
-            match open_at(plane, destination, fields, site, &mut pick, stall_signal).await {
-                Err(error) if error.is_session_over() && spare.next().is_some() => {}
-                opened => return (pick, opened),
-            }
+    let start = |start, stall_signal| {
+        let (AttemptStart::New(mut pick) | AttemptStart::Resend(mut pick)) = start;
+        async move {
+            let opened = open_at(plane, destination, fields, site, &mut pick, stall_signal).await;
+            (pick, opened)
         }
     };
     while let Some((mut pick, opened)) = attempts.next_result(&mut hedged, start).await {

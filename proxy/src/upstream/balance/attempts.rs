@@ -5,6 +5,8 @@
 //! nearest clusters. A request that was sent is repeated once if that is harmless, or as its route says, within the
 //! retry budget. A stalled attempt continues while other sessions are opened, and a safe request is hedged.
 //! None of that reaches a closed standby: a call without another way waits for the decision (`standby`).
+//!
+//! An attempt whose session is closing is resent on another session to the same destination, and stays one attempt.
 
 mod choice;
 mod engine;
@@ -53,23 +55,49 @@ pub(crate) struct Attempts<'a> {
     retry_permit: Option<BreakerPermit>,
 }
 
+/// The reason for which a call's `start` function is called. `T` is the state that an attempt returns with its result.
+pub(crate) enum AttemptStart<T> {
+    /// A new attempt at this destination.
+    New(Pick),
+    /// The same attempt again, on another session. It keeps its timeout, and counts as no retry.
+    Resend(T),
+}
+
+/// The error of an attempt.
+pub(crate) trait SessionFailure {
+    /// Whether the session was closing, so that another session to the same destination may take the request.
+    fn is_session_over(&self) -> bool;
+}
+
+/// An attempt in flight. `F` is its future.
+struct RunningAttempt<'a, F> {
+    future: Pin<Box<F>>,
+    stall_signal: &'a StallSignal,
+    resends: usize,
+}
+
 /// Holds the original attempt, which keeps running while its hedge is in flight. `F` is an attempt's future.
 pub(crate) struct HedgeState<'a, F> {
     /// The stall signals: the first for attempts up to the one that was hedged, the second for later attempts.
     stall_signals: &'a [StallSignal; 2],
-    earlier: Option<Pin<Box<F>>>,
+    earlier: Option<RunningAttempt<'a, F>>,
 }
 
-impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
+impl<'a, T, U, E: SessionFailure, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
     pub(crate) fn new(stall_signals: &'a [StallSignal; 2]) -> Self {
         Self { stall_signals, earlier: None }
     }
 
-    /// Waits for the earlier attempt of a hedged call, if any. Returns its result only if it got a response.
-    async fn wait_for_earlier_response(&mut self) -> Option<F::Output> {
-        let ended = self.earlier.as_mut()?.await;
-        self.earlier = None;
-        ended.1.is_ok().then_some(ended)
+    fn next_stall_signal(&self) -> &'a StallSignal {
+        &self.stall_signals[usize::from(self.earlier.is_some())]
+    }
+
+    /// Waits for the earlier attempt of a hedged call, if any. Returns it only if it got a response or may be resent.
+    async fn wait_for_earlier(&mut self) -> Option<(RunningAttempt<'a, F>, F::Output)> {
+        let ended = self.earlier.as_mut()?.future.as_mut().await;
+        let earlier = self.earlier.take()?;
+        let is_relevant = ended.1.as_ref().err().is_none_or(E::is_session_over);
+        is_relevant.then_some((earlier, ended))
     }
 }
 
@@ -97,10 +125,10 @@ impl<'a> Attempts<'a> {
 
     /// Runs attempts created by `start` until one completes, and returns its result. The caller must record that
     /// result. `None` if the attempts are exhausted.
-    pub(crate) async fn next_result<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
+    pub(crate) async fn next_result<'s, T, U, E: SessionFailure, F: Future<Output = (T, Result<U, E>)>>(
         &mut self,
         hedged: &mut HedgeState<'s, F>,
-        mut start: impl FnMut(Pick, &'s StallSignal) -> F,
+        mut start: impl FnMut(AttemptStart<T>, &'s StallSignal) -> F,
     ) -> Option<F::Output> {
         let mut next = match self.command {
             None if self.destinations.gate.is_none() => self.destinations.pick_first(&self.call, self.began),
@@ -115,30 +143,73 @@ impl<'a> Attempts<'a> {
                 pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
                 self.destinations.report_call(pick.key());
             }
-            let (to, stall_signal) = (pick.key().clone(), &hedged.stall_signals[usize::from(hedged.earlier.is_some())]);
-            let (mut attempt, mut known) = (Box::pin(start(pick, stall_signal)), None);
+
+            let destination = pick.key().clone();
+            let stall_signal = hedged.next_stall_signal();
+            let future = Box::pin(start(AttemptStart::New(pick), stall_signal));
+            let mut attempt = RunningAttempt { future, stall_signal, resends: 0 };
+            let mut known_stall = None;
+
             while next.is_none() {
                 // Poll the attempt first, so that a request that was just sent is not cancelled as unsent.
                 tokio::select! {
                     biased;
-                    watched = stall_signal.watch_attempt(attempt.as_mut(), known) => match watched {
+                    watched = stall_signal.watch_attempt(attempt.future.as_mut(), known_stall) => match watched {
                         WatchOutcome::Ended(ended) => {
+                            let Some(ended) = self.end_or_resend(&mut attempt, ended, &mut start) else { continue };
                             if ended.1.is_ok() {
-                                self.destinations.record_answer(&to);
+                                self.destinations.record_answer(&destination);
                             }
                             return Some(ended);
                         }
-                        WatchOutcome::Changed(stall) => known = stall,
+                        WatchOutcome::Changed(stall) => known_stall = stall,
                     },
-                    Some(ended) = hedged.wait_for_earlier_response() => return Some(ended),
-                    Some(way) = async { Some(Box::pin(self.pick_while_stalled(&to, known?)).await) } => next = Some(way),
+                    Some((mut earlier, ended)) = hedged.wait_for_earlier() => {
+                        match self.end_or_resend(&mut earlier, ended, &mut start) {
+                            Some(ended) if ended.1.is_ok() => return Some(ended),
+                            Some(_) => {}
+                            None => hedged.earlier = Some(earlier),
+                        }
+                    }
+                    Some(alternative) = async {
+                        Some(Box::pin(self.pick_while_stalled(&destination, known_stall?)).await)
+                    } => next = Some(alternative),
                 }
             }
+
             if self.command == Some(AttemptCommand::Hedge) {
                 hedged.earlier = Some(attempt);
             }
         }
-        Some(hedged.earlier.take()?.await)
+
+        // No further attempt begins, so the result is that of the attempt that was hedged.
+        let mut earlier = hedged.earlier.take()?;
+        loop {
+            let ended = earlier.future.as_mut().await;
+            if let Some(ended) = self.end_or_resend(&mut earlier, ended, &mut start) {
+                return Some(ended);
+            }
+        }
+    }
+
+    /// Returns the result with which `attempt` has ended, or `None` if the engine has it resent on another session.
+    fn end_or_resend<'s, T, U, E: SessionFailure, F: Future<Output = (T, Result<U, E>)>>(
+        &mut self,
+        attempt: &mut RunningAttempt<'s, F>,
+        ended: F::Output,
+        start: &mut impl FnMut(AttemptStart<T>, &'s StallSignal) -> F,
+    ) -> Option<F::Output> {
+        if !ended.1.as_ref().is_err_and(E::is_session_over) {
+            return Some(ended);
+        }
+        // This command concerns one attempt, so it does not replace the call's last one.
+        if self.ask_engine(AttemptEvent::SessionOver { resends: attempt.resends }) != AttemptCommand::Resend {
+            return Some(ended);
+        }
+
+        attempt.resends += 1;
+        attempt.future.set(start(AttemptStart::Resend(ended.0), attempt.stall_signal));
+        None
     }
 
     /// Picks the first destination once the reports on which the call would skip clusters are current.
@@ -156,26 +227,20 @@ impl<'a> Attempts<'a> {
     }
 
     fn step(&mut self, event: AttemptEvent) -> AttemptCommand {
-        let Destinations { balancer, traffic, service, port, .. } = self.destinations.all;
-        let (policy, now) = (service.traffic_policy(port), Instant::now());
+        let command = self.ask_engine(event);
+        self.command = Some(command);
+        command
+    }
+
+    fn ask_engine(&mut self, event: AttemptEvent) -> AttemptCommand {
+        let now = Instant::now();
+        let random = self.destinations.all.balancer.random();
         let payload = match self.body {
             None | Some(Replay::Whole(..)) => Payload::Whole,
             Some(body) => body.buffered_len().map_or(Payload::NotReplayable, Payload::Streamed),
         };
-        let try_charge = &mut |cost| {
-            let place = self
-                .retry_permit
-                .take()
-                .or_else(|| traffic.permits().try_acquire(ResourceKind::Retries, &policy.limits).ok());
-            self.retry_permit = place.filter(|_| match cost {
-                RetryCost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
-                RetryCost::SpareRetry => traffic.lock_budget().spend_spare(&policy.retries, now),
-            });
-            self.retry_permit.is_some()
-        };
-        *self
-            .command
-            .insert(self.engine.step(event, EngineInputs { now, random: balancer.random(), payload, try_charge }))
+        let try_charge = &mut |cost| try_charge(&self.destinations.all, &mut self.retry_permit, cost, now);
+        self.engine.step(event, EngineInputs { now, random, payload, try_charge })
     }
 
     /// Executes the engine's commands after a failure, and returns the next destination.
@@ -284,6 +349,32 @@ impl<'a> Attempts<'a> {
     pub(crate) fn failure(&self) -> Option<&AttemptFailure> {
         self.engine.failure.as_deref()
     }
+}
+
+/// Takes a retry from the budget, and a retry permit unless the call holds one in `held`. Returns whether it got both.
+/// If not, the call loses its permit.
+fn try_charge(
+    destinations: &Destinations<'_>,
+    held: &mut Option<BreakerPermit>,
+    cost: RetryCost,
+    now: Instant,
+) -> bool {
+    let Destinations { traffic, service, port, .. } = *destinations;
+    let policy = service.traffic_policy(port);
+
+    let permit = held.take().or_else(|| traffic.permits().try_acquire(ResourceKind::Retries, &policy.limits).ok());
+    if permit.is_none() {
+        return false;
+    }
+
+    let is_within_budget = match cost {
+        RetryCost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
+        RetryCost::SpareRetry => traffic.lock_budget().spend_spare(&policy.retries, now),
+    };
+    if is_within_budget {
+        *held = permit;
+    }
+    is_within_budget
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use isthmus_model::rules::traffic::RetryBudget;
 use tokio::time::Instant;
 
 use super::{AttemptFailure, Delivery};
+use crate::upstream::session::SESSIONS_USUAL;
 
 /// The maximum number of attempts: two in the local cluster, then two at each further level. If the local cluster and
 /// two others fail at once, the next is still reached. Istio makes 3 attempts by default, and gRPC 5 at most.
@@ -19,6 +20,9 @@ pub const ATTEMPTS_MAX: u32 = 6;
 /// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
 /// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: u32 = 2;
+/// How many further sessions an attempt tries if its session is closing. Even if all of the usual pooled sessions are
+/// closing, the last try gets a new session.
+const RESENDS_MAX: usize = SESSIONS_USUAL;
 /// The time to send one byte at 1 Mbit/s. A peer seems unresponsive while a ping is queued behind an upload.
 const UPLOAD_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 /// The delay before a hedge is tried again after the retry budget or the circuit breaker refused it.
@@ -75,6 +79,8 @@ pub(super) enum Payload {
 
 #[derive(Clone, Debug)]
 pub(super) enum AttemptEvent {
+    /// The attempt's session was closing, and did not take the request. The attempt has had `resends` resends.
+    SessionOver { resends: usize },
     /// The attempt got no response.
     Failed(Box<AttemptFailure>),
     /// The attempt got a response that the route's `retry` lists.
@@ -88,6 +94,10 @@ pub(super) enum AttemptEvent {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttemptCommand {
+    /// Continue the attempt on another session to its destination. That counts as no retry, and as no failure.
+    Resend,
+    /// Let the attempt end with its error, which is then reported as `Failed`.
+    EndAttempt,
     /// Send to an untried destination, after a backoff until this time.
     Send(Option<Instant>),
     /// Back off until this time, then retry a destination whose earlier attempt failed quickly.
@@ -154,6 +164,12 @@ impl<'a> Engine<'a> {
 
     pub(super) fn step(&mut self, event: AttemptEvent, mut inputs: EngineInputs<'_>) -> AttemptCommand {
         let command = match event {
+            AttemptEvent::SessionOver { resends }
+                if resends < RESENDS_MAX && inputs.payload != Payload::NotReplayable =>
+            {
+                AttemptCommand::Resend
+            }
+            AttemptEvent::SessionOver { .. } => AttemptCommand::EndAttempt,
             AttemptEvent::Failed(failure) => {
                 let command = self.after_failure(&failure, &mut inputs);
                 self.failure = self.failure.take().filter(|first| first.delivery.may_be_delivered()).or(Some(failure));
@@ -189,7 +205,10 @@ impl<'a> Engine<'a> {
                 self.attempts = ATTEMPTS_MAX;
                 self.holds_until = None;
             }
-            AttemptCommand::FindAlternative | AttemptCommand::Wait(_) => {}
+            AttemptCommand::Resend
+            | AttemptCommand::EndAttempt
+            | AttemptCommand::FindAlternative
+            | AttemptCommand::Wait(_) => {}
         }
         command
     }
@@ -297,7 +316,7 @@ mod tests {
     /// Each row has a call, its events, and the expected command after each event. `@` gives a command's time in
     /// milliseconds; `$` marks a normal charge to the retry budget, and `¢` a `SpareRetry`. `silent` is a stalled
     /// attempt that was sent, `waiting` is a stalled attempt that was not, and `+way` means that an alternative
-    /// session has responded.
+    /// session has responded. `over0` is a closing session, after that many resends.
     const TABLE: &str = "
         POST                 | refused busy refused refused refused refused | send send send send send fail
         POST                 | refused prompt refused prompt refused        | send revisit@24¢ send revisit@49¢ fail
@@ -309,6 +328,9 @@ mod tests {
         POST                 | closed refused                               | fail fail
         POST                 | reset                                        | fail
         POST                 | waiting waiting+way silent+way               | find switch wait
+        POST no-budget       | over0 over1 over2 refused over0              | resend resend end send resend
+        POST lost            | over0 refused                                | end fail
+        GET                  | silent+way reset over0                       | hedge$ fail resend
         POST standby         | refused prompt refused slow no-session       | send hold@250 send hold@250 hold@250
         POST standby         | busy slow                                    | send fail
         POST standby         | reset refused                                | fail fail
@@ -348,6 +370,9 @@ mod tests {
             "reset" => failed(Delivery::Unknown, 502),
             "timeout" => failed(Delivery::Unknown, 504),
             "listed" => AttemptEvent::RetriableResponse,
+            _ if let Some(resends) = name.strip_prefix("over") => {
+                AttemptEvent::SessionOver { resends: resends.parse().expect("a number") }
+            }
             "prompt" | "slow" => AttemptEvent::AllTried { has_prompt_failure: name == "prompt" },
             _ => AttemptEvent::Stalled {
                 severe_at,
@@ -382,6 +407,8 @@ mod tests {
             };
             let (word, at) =
                 match engine.step(event(name, severe_at), EngineInputs { now, random: 0xFFFF, payload, try_charge }) {
+                    AttemptCommand::Resend => ("resend", None),
+                    AttemptCommand::EndAttempt => ("end", None),
                     AttemptCommand::Send(at) => ("send", at),
                     AttemptCommand::Revisit(at) => ("revisit", at),
                     AttemptCommand::Hold(at) => ("hold", Some(at)),

@@ -21,6 +21,23 @@ fn service_with_affinity(endpoints: u8) -> Arc<Service> {
     service
 }
 
+/// The error of an attempt in these tests.
+enum TestError {
+    SessionOver,
+    Other,
+}
+
+impl SessionFailure for TestError {
+    fn is_session_over(&self) -> bool {
+        matches!(self, Self::SessionOver)
+    }
+}
+
+fn pick_of(start: AttemptStart<Pick>) -> Pick {
+    let (AttemptStart::New(pick) | AttemptStart::Resend(pick)) = start;
+    pick
+}
+
 fn empty_view() -> Arc<View> {
     let site = Site {
         federation: "acme.mesh".parse().expect("valid"),
@@ -47,7 +64,7 @@ async fn run_failing_get(
     let (mut attempts, stall_signals) =
         (Attempts::new(destinations, BalancerContext::default(), None, rules), Default::default());
     let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&stall_signals));
-    let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
+    let start = |start, _| std::future::ready((pick_of(start), Err::<(), _>(TestError::Other)));
     while let Some((pick, _)) = attempts.next_result(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
         let (delivery, after) = fails(ip.octets()[3]);
@@ -161,9 +178,38 @@ async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
             Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules),
             Default::default(),
         );
-        let start = |pick, _| std::future::ready((pick, Ok::<(), ()>(())));
+        let start = |start, _| std::future::ready((pick_of(start), Ok::<(), TestError>(())));
         let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
         attempts.record_ending(&pick, ending);
     }
     assert_eq!(balancer.ejections(Instant::now()).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_attempt_is_resent_twice_to_its_destination_while_sessions_close() {
+    let service = &service(5);
+    let balancer = &balancer();
+    let view = empty_view();
+    let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+    let traffic = &balancer.port_balancer(service, PORT);
+    let refresh = &|| None;
+    let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
+    let rules =
+        AttemptPolicy { safety: RetrySafety::Unsafe, retry: None, budget: &service.traffic.retries, deadline: None };
+    let mut attempts = Attempts::new(destinations, BalancerContext::default(), None, rules);
+    let stall_signals = Default::default();
+
+    for _ in 0..2 {
+        let mut starts = Vec::new();
+        let start = |start, _| {
+            let is_resend = matches!(start, AttemptStart::Resend(_));
+            let pick = pick_of(start);
+            starts.push((is_resend, pick.key().clone()));
+            std::future::ready((pick, Err::<(), _>(TestError::SessionOver)))
+        };
+        let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
+
+        assert_eq!(starts, [false, true, true].map(|is_resend| (is_resend, pick.key().clone())));
+        attempts.record_failure(&pick, AttemptFailure::no_capacity(""));
+    }
 }
