@@ -484,7 +484,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_closed_on_reuse_fails_only_unrepeatable_requests() {
-        let (pool, address, body) = (ApplicationPool::default(), curt().await, Replay::Whole(Bytes::new(), None));
+        let pool = ApplicationPool::default();
+        let address = curt().await;
+        let body = Replay::Whole(Bytes::new(), None);
         for (method, is_answered) in [(Method::GET, true), (Method::GET, true), (Method::POST, false)] {
             let request = || {
                 let request = Request::builder().method(method.clone()).uri("/").header(HOST, "a");

@@ -75,7 +75,8 @@ impl Balancer {
         comparisons: Arc<Comparisons>,
     ) -> Self {
         let chance = Rng::seeded();
-        let (services, parts) = (RwLock::default(), RwLock::default());
+        let services = RwLock::default();
+        let parts = RwLock::default();
         Self { services, parts, own_client: chance.next(), own_address, chance, place, metrics, comparisons }
     }
 

@@ -325,7 +325,9 @@ impl Dial {
         view: &watch::Receiver<Arc<View>>,
         on_stall: &mut impl FnMut(Option<PeerStall>),
     ) -> Result<DialedSession, DialError> {
-        let (began, address, renewals) = (Instant::now(), self.key.address(), identity.renewals());
+        let began = Instant::now();
+        let address = self.key.address();
+        let renewals = identity.renewals();
         let ways = || {
             let present = view.borrow().clone();
             self.dial_candidates(&present)
@@ -366,8 +368,10 @@ impl Dial {
         let (stream, moves) = match switch {
             Some(switch) => {
                 let (stream, signals) = Signals::wrap_stream(stream, false);
-                let (identity, view, peer, service) =
-                    (identity.clone(), view.clone(), peer.id().clone(), self.service.clone());
+                let identity = identity.clone();
+                let view = view.clone();
+                let peer = peer.id().clone();
+                let service = self.service.clone();
                 let migrator = OutboundMoves { identity, view, peer, service, current_address: used, signals, switch };
                 (stream, Some(Box::new(migrator)))
             }
@@ -379,7 +383,8 @@ impl Dial {
             });
         let (sender, connection) =
             opened.await.map_err(|error| DialError::Tls(address, Arc::new(io::Error::other(error))))?;
-        let (path, fallback) = (self.path.clone(), (used != address).then_some(used));
+        let path = self.path.clone();
+        let fallback = (used != address).then_some(used);
         Ok(DialedSession {
             sender,
             connection,
@@ -395,7 +400,9 @@ impl Dial {
     }
 
     async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<(SessionTls, RoundTrip)> {
-        let (destination, site, began) = (self.destination.clone(), self.site.clone(), Instant::now());
+        let destination = self.destination.clone();
+        let site = self.site.clone();
+        let began = Instant::now();
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
         let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
         let took = began.elapsed();
@@ -435,8 +442,9 @@ mod tests {
         let mut backend = remote(1, 1);
         let gateway = Arc::make_mut(&mut backend.cluster).gateways.get_mut(&1).expect("its only one");
         gateway.is_indirect = true;
-        let (east_west, cluster, locality) =
-            (gateway.east_west, backend.cluster.name.clone(), backend.cluster.locality.clone());
+        let east_west = gateway.east_west;
+        let cluster = backend.cluster.name.clone();
+        let locality = backend.cluster.locality.clone();
         let destination = Upstream::Remote {
             backend: Arc::new(backend),
             node: 1,
@@ -455,7 +463,8 @@ mod tests {
             needs_fallback: Arc::default(),
             progress: ConnectRtt::new_with(is_connected.then_some(Duration::ZERO)),
         };
-        let (began, mut after) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut after = None;
         let _ = timeout(HANDSHAKE_WITHIN, dial.report_stall(began, &mut |_| after = Some(began.elapsed()))).await;
         after.expect("a stall").as_millis()
     }

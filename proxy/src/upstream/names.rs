@@ -50,7 +50,8 @@ impl CachingResolver {
             return Ok(addresses.clone());
         }
         // The trailing dot keeps the resolver from trying its search domains first. `/etc/hosts` has names without one.
-        let (rooted, written) = (format!("{host}."), host.to_owned());
+        let rooted = format!("{host}.");
+        let written = host.to_owned();
         let looking = async {
             let turn = self.resolving.clone().acquire_owned().await;
             let looking = spawn_blocking(move || {

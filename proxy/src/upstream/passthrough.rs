@@ -83,7 +83,8 @@ impl Passthrough {
     ) {
         let FlowTuple { source: peer, original } = flow;
         let pair = observer.outbound_pair(CallProtocol::Tcp, server.called.clone(), PairEnd::default());
-        let (telemetry, source) = (observer.telemetry().clone(), Some(peer.ip()));
+        let telemetry = observer.telemetry().clone();
+        let source = Some(peer.ip());
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
         if let Err(error) = self.copy(flow, &server, &mut client, ends).await {
             tracing::debug!(%error, %original, %peer, "redirected connection ended");

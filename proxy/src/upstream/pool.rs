@@ -65,8 +65,7 @@ pub(super) struct Http1 {
 
 impl Default for HostConnections {
     fn default() -> Self {
-        let (open, idle, sweeper, http2, only) = Default::default();
-        Self { open, idle, sweeper, http2, streams_max: STREAMS_ASSUMED, only }
+        Self { open: 0, idle: Vec::new(), sweeper: None, http2: Vec::new(), streams_max: STREAMS_ASSUMED, only: None }
     }
 }
 
@@ -295,7 +294,8 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_its_peer_closed_is_not_taken_and_one_beneath_it_is() {
         let kept = Arc::new(ConnectionPool::default());
-        let ((open, _far), (closed, far)) = (connection(&kept), connection(&kept));
+        let (open, _far) = connection(&kept);
+        let (closed, far) = connection(&kept);
         kept.put_idle(address(), open, IDLE_MAX);
         kept.put_idle(address(), closed, IDLE_MAX);
         drop(far);
@@ -305,7 +305,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_kept_as_long_as_its_rule_says_and_is_fresh_for_less() {
-        let (kept, idle_max) = (Arc::new(ConnectionPool::default()), 10 * IDLE_MAX);
+        let kept = Arc::new(ConnectionPool::default());
+        let idle_max = 10 * IDLE_MAX;
         let (open, mut far) = connection(&kept);
         kept.put_idle(address(), open, idle_max);
         sleep(idle_max / 2).await;

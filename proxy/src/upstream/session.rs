@@ -125,8 +125,14 @@ impl SessionPool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
-        let (slots, refusals, needs_fallback) = Default::default();
-        Self(Arc::new(PoolState { view, identity, metrics, slots, refusals, needs_fallback }))
+        Self(Arc::new(PoolState {
+            view,
+            identity,
+            metrics,
+            slots: Mutex::default(),
+            refusals: Mutex::default(),
+            needs_fallback: Arc::default(),
+        }))
     }
 
     /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports a
@@ -162,7 +168,8 @@ impl SessionPool {
         mut may_spread: bool,
         stall_signal: &StallSignal,
     ) -> Result<Lease, DialError> {
-        let (mut step, began) = (stall_signal.begin_step(false), Instant::now());
+        let mut step = stall_signal.begin_step(false);
+        let began = Instant::now();
         let deadline = began + DIAL_TIMEOUT;
         // The timeout error of a dial that began before this request. The request redials until its own deadline.
         let mut timed_out = None;
@@ -261,9 +268,10 @@ impl SessionPool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let (dial, mut step) =
-                    (self.0.new_dial(callee, &mut self.0.slots.lock()), stall_signal.begin_step(false));
-                let (identity, view) = (&self.0.identity, self.0.view.clone());
+                let dial = self.0.new_dial(callee, &mut self.0.slots.lock());
+                let mut step = stall_signal.begin_step(false);
+                let identity = &self.0.identity;
+                let view = self.0.view.clone();
                 let opened = dial.run(identity, view, &self.0.metrics, |stall| step.report_stall(stall)).await?;
                 Session::start(opened, &self.0, key.clone())
             }
@@ -320,7 +328,8 @@ impl SessionPool {
         key: &UpstreamKey,
         service: &ServiceName,
     ) -> SessionReadiness {
-        let (site, renewals) = (self.0.view.borrow().site.clone(), self.0.identity.renewals());
+        let site = self.0.view.borrow().site.clone();
+        let renewals = self.0.identity.renewals();
         let callee = SessionTarget { destination, key, service, site: &site };
         let mut slots = self.0.slots.lock();
         let (is_open, is_dialing) = slots.get_mut(&callee.slot_key()).map_or((false, false), |slot| {
@@ -359,7 +368,8 @@ impl SessionPool {
         let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
         slot.sessions.retain(|session| self.is_usable(session, callee));
         let SessionChoice { session, needs_dial, is_dedicated } = slot.choose_session(may_spread);
-        let (has_others, is_first) = (session.is_some(), slot.dials.is_empty());
+        let has_others = session.is_some();
+        let is_first = slot.dials.is_empty();
         let stalled_session = if has_others { None } else { slot.sessions.last().cloned() };
         let dialing = if is_dedicated || (needs_dial && is_first) {
             Some(self.start_dial(callee, &mut slots)?)
@@ -387,10 +397,12 @@ impl SessionPool {
         callee: SessionTarget<'_>,
         slots: &mut SessionSlots,
     ) -> Result<watch::Receiver<DialState>, DialError> {
-        let (key, dial) = (callee.slot_key(), self.0.new_dial(callee, slots));
+        let key = callee.slot_key();
+        let dial = self.0.new_dial(callee, slots);
         let (state, dialing) = watch::channel(DialState::Running(None));
         slots.get_or_insert(&key).ok_or(DialError::PoolFull)?.dials.push(dialing.clone());
-        let (shared, own) = (self.0.clone(), dialing.clone());
+        let shared = self.0.clone();
+        let own = dialing.clone();
         tokio::spawn(async move {
             let on_stall = |stall| drop(state.send_replace(DialState::Running(stall)));
             let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_stall).await;
@@ -442,14 +454,18 @@ impl PoolState {
         let mut refusals = self.refusals.lock();
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
-        let (path, last_long_stream) = (slots.get_or_create_path(key), slots.last_long_stream(service));
+        let path = slots.get_or_create_path(key);
+        let last_long_stream = slots.last_long_stream(service);
         let relayed_handshake = slots.slowest_relayed_handshake(destination, key);
         path.record_use();
         if key.cluster().is_some() {
             self.metrics.pairs.dialed_remote.notify_one();
         }
-        let (key, needs_fallback) = (unnamed.unwrap_or_else(|| key.clone()), self.needs_fallback.clone());
-        let (destination, service, site) = (destination.clone(), service.clone(), site.clone());
+        let key = unnamed.unwrap_or_else(|| key.clone());
+        let needs_fallback = self.needs_fallback.clone();
+        let destination = destination.clone();
+        let service = service.clone();
+        let site = site.clone();
         Dial {
             destination,
             key,

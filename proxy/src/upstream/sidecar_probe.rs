@@ -56,7 +56,8 @@ impl Neighbours {
     /// false: a lost packet must not lead to plaintext. Public hosts outside the /8 (IPv4) or /32 (IPv6) of the
     /// workload's `own` address are not probed.
     pub(crate) async fn may_have_sidecar(&self, inbound: SocketAddr, own: IpAddr) -> bool {
-        let (address, own) = (inbound.ip(), own.to_canonical());
+        let address = inbound.ip();
+        let own = own.to_canonical();
         let is_expected = self.pod_cidrs.iter().any(|network| network.contains(&address))
             || self.sidecars.lock().iter().any(|known| known.contains(&address));
         let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
@@ -92,8 +93,10 @@ mod tests {
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         // One connection fills the accept queue, so the listener drops later SYNs.
         let listener = socket.listen(0).expect("listening");
-        let (inbound, own) = (listener.local_addr().expect("bound"), [127, 0, 0, 2].into());
-        let (has_met_it, stranger) = (Neighbours::default(), Neighbours::default());
+        let inbound = listener.local_addr().expect("bound");
+        let own = [127, 0, 0, 2].into();
+        let has_met_it = Neighbours::default();
+        let stranger = Neighbours::default();
         let in_range = Neighbours::new(vec!["127.0.0.0/24".parse().expect("valid")]);
         assert!(has_met_it.may_have_sidecar(inbound, own).await);
         for (neighbours, expected) in [(&has_met_it, true), (&in_range, true), (&stranger, false)] {

@@ -87,13 +87,12 @@ pub(super) struct PathTimes {
 
 impl PathLiveness {
     pub(super) fn new(is_remote: bool) -> Self {
-        let (state, ping_queue, used, stalled) = Default::default();
         Self {
             hedge_delay_min: if is_remote { Duration::ZERO } else { LOCAL_HEDGE_DELAY_MIN },
-            state,
-            ping_queue,
-            used,
-            stalled,
+            state: Mutex::default(),
+            ping_queue: tokio::sync::Mutex::default(),
+            used: Notify::new(),
+            stalled: Notify::new(),
         }
     }
 
@@ -253,7 +252,8 @@ mod tests {
 
     #[test]
     fn path_is_stalled_only_while_no_session_gets_an_answer() {
-        let (path, start) = (PathLiveness::new(true), Instant::now());
+        let path = PathLiveness::new(true);
+        let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         path.record_answer(at(100));
         path.record_stall(at(50));

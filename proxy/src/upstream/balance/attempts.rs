@@ -109,7 +109,8 @@ impl<'a> Attempts<'a> {
         body: Option<&'a Replay>,
         rules: AttemptPolicy<'a>,
     ) -> Self {
-        let (began, engine) = (Instant::now(), Engine::new(rules));
+        let began = Instant::now();
+        let engine = Engine::new(rules);
         destinations.traffic.lock_budget().deposit(rules.budget, began);
         Self {
             destinations: OpenDestinations::new(destinations),
@@ -282,7 +283,8 @@ impl<'a> Attempts<'a> {
     async fn pick_while_stalled(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
         // A dial inherits the stall of its path, which another service may have had for long.
         self.destinations.record_stall(to, stall.since.max(self.began));
-        let (mut way, severe_at) = (None, stall.severe_at);
+        let mut way = None;
+        let severe_at = stall.severe_at;
         let found = loop {
             match (self.step(AttemptEvent::Stalled { severe_at, is_sent, has_alternative: way.is_some() }), way.take())
             {

@@ -79,7 +79,8 @@ impl Candidates {
         let member = |point: u64| self.ends.partition_point(|end| *end <= point);
         let whole = self.ends.last().copied().unwrap_or(0);
         let first = member(point(random, whole));
-        let (start, end) = (first.checked_sub(1).map_or(0, |before| self.ends[before]), self.ends[first]);
+        let start = first.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let end = self.ends[first];
         let others = whole - (end - start);
         if others == 0 {
             return (first, first);
@@ -102,8 +103,10 @@ impl Candidates {
             return None;
         }
         let (first, second) = self.sample_two(random);
-        let (a, b) = (&self.members[first], &self.members[second]);
-        let (share_a, share_b) = (a.target.share_permille(warmup, now), b.target.share_permille(warmup, now));
+        let a = &self.members[first];
+        let b = &self.members[second];
+        let share_a = a.target.share_permille(warmup, now);
+        let share_b = b.target.share_permille(warmup, now);
         let second_is_better = if share_a == share_b {
             b.target.cost(b.weight, now).is_below(&a.target.cost(a.weight, now))
         } else {

@@ -79,8 +79,13 @@ impl Default for Permits {
         let limits =
             listener::ListenerLimits::for_service(CircuitBreaker::default().connections, ClientLimits::DEFAULT);
         let strangers = ConnectionLimit::new(limits, Gauge::default());
-        let [requests, connections, pending, retries] = Default::default();
-        Self { requests, connections, strangers, pending, retries }
+        Self {
+            requests: Arc::default(),
+            connections: Arc::default(),
+            strangers,
+            pending: Arc::default(),
+            retries: Arc::default(),
+        }
     }
 }
 
@@ -180,8 +185,8 @@ mod tests {
 
     #[test]
     fn permits_are_released_and_kinds_do_not_share_them() {
-        let (permits, limits) =
-            (Permits::default(), CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 });
+        let permits = Permits::default();
+        let limits = CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 };
         let request = permits.try_acquire(ResourceKind::Requests, &limits).expect("free");
         let full = permits.try_acquire(ResourceKind::Requests, &limits).expect_err("taken");
         assert_eq!(full.to_string(), "1 requests to this service are under way from here already");
@@ -196,7 +201,8 @@ mod tests {
 
     #[test]
     fn one_client_has_a_part_of_the_connections() {
-        let (permits, limits) = (Permits::default(), CircuitBreaker { connections: 3, ..CircuitBreaker::default() });
+        let permits = Permits::default();
+        let limits = CircuitBreaker { connections: 3, ..CircuitBreaker::default() };
         let enter = |client: u8| {
             let clients = ClientLimits { connections: 2, requests: 0 };
             permits.admit_connection([10, 0, 0, client].into(), &limits, clients)
@@ -209,7 +215,8 @@ mod tests {
 
     #[test]
     fn existing_traffic_counts_against_a_new_limit() {
-        let (permits, usual) = (Permits::default(), CircuitBreaker::default());
+        let permits = Permits::default();
+        let usual = CircuitBreaker::default();
         let begun: Vec<BreakerPermit> =
             (0..3).filter_map(|_| permits.try_acquire(ResourceKind::Requests, &usual).ok()).collect();
         let two = CircuitBreaker { requests: 2, ..CircuitBreaker::default() };
@@ -223,7 +230,8 @@ mod tests {
 
     #[test]
     fn retries_are_a_share_of_requests_and_time() {
-        let (start, policy) = (Instant::now(), RetryBudget::default());
+        let start = Instant::now();
+        let policy = RetryBudget::default();
         let mut budget = RetryTokens::new(&policy, start);
         let spent =
             |budget: &mut RetryTokens, now| (0..10_000).filter(|_| budget.try_withdraw(&policy, now)).count() as u64;

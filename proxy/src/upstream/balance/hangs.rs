@@ -72,7 +72,9 @@ pub(super) struct AbandonedCalls {
 impl AbandonedCalls {
     /// Creates an empty record for a destination that stopped responding at `since`.
     pub(super) fn new(since: Instant) -> Self {
-        let (last_abandoned_at, next_probe, pause) = (since, since + UNRESPONSIVE_TIME_MIN, PROBE_PAUSE);
+        let last_abandoned_at = since;
+        let next_probe = since + UNRESPONSIVE_TIME_MIN;
+        let pause = PROBE_PAUSE;
         Self {
             last_abandoned_at,
             abandoned: 0,
@@ -85,8 +87,10 @@ impl AbandonedCalls {
     }
 
     pub(super) fn record_abandoned(&mut self, kind: CallKind, waited: Duration, now: Instant) {
-        (self.last_abandoned_at, self.abandoned) = (now, self.abandoned.saturating_add(1));
-        (self.kinds, self.longest_wait) = (self.kinds | kind.bit(), self.longest_wait.max(waited));
+        self.last_abandoned_at = now;
+        self.abandoned = self.abandoned.saturating_add(1);
+        self.kinds = self.kinds | kind.bit();
+        self.longest_wait = self.longest_wait.max(waited);
     }
 
     /// Whether the destination has lately left a call unanswered.
@@ -102,7 +106,8 @@ impl AbandonedCalls {
 
     pub(super) fn begin_probe(&mut self, kind: CallKind, now: Instant) {
         self.is_decisive = self.kinds & kind.bit() != 0 || self.pause > PROBE_PAUSE;
-        (self.next_probe, self.pause) = (now + self.pause, (2 * self.pause).min(PROBE_PAUSE_MAX));
+        self.next_probe = now + self.pause;
+        self.pause = (2 * self.pause).min(PROBE_PAUSE_MAX);
     }
 
     /// Whether the destination is proven to hang, given that another destination answered a probe call in `took`.
@@ -129,7 +134,9 @@ mod tests {
 
     #[test]
     fn probe_of_different_call_kind_proves_a_hang_only_when_repeated() {
-        let (start, waited, quickly) = (Instant::now(), Duration::from_secs(1), Duration::from_millis(5));
+        let start = Instant::now();
+        let waited = Duration::from_secs(1);
+        let quickly = Duration::from_millis(5);
         for (probe, proofs) in [(CallKind(0), [true, true]), (CallKind(9), [false, true])] {
             let mut silence = AbandonedCalls::new(start);
             (0..3).for_each(|kind| silence.record_abandoned(CallKind(kind), waited, start));

@@ -340,7 +340,8 @@ impl LoadCost {
     /// upstream is divided by the square of the ratio of their long-term latencies. A much larger cluster that is a
     /// third slower is still preferred: otherwise, many clients would overload a small cluster nearby.
     pub(super) fn is_below(&self, other: &Self) -> bool {
-        let (own_weight, other_weight) = (self.believed_weight(other), other.believed_weight(self));
+        let own_weight = self.believed_weight(other);
+        let other_weight = other.believed_weight(self);
         match (self.latency, other.latency) {
             (Some(ours), Some(theirs)) if differ_significantly(ours, theirs) => {
                 let finishes_in = |load: u32, latency: u64, weight: u128| {
@@ -419,8 +420,8 @@ mod tests {
         assert!(large(133).is_below(&small) && !small.is_below(&large(133)), "a little further away");
         assert!(!large(500).is_below(&small) && small.is_below(&large(500)));
         assert!(!large(5_000).is_below(&cost(40, 1, Some(100))), "as one instance");
-        let (now, target) =
-            (Instant::now(), UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), Instant::now()));
+        let now = Instant::now();
+        let target = UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), Instant::now());
         assert_eq!(target.cost(20, now).believed_weight(&small), 1, "it has not responded yet");
         target.record_latency(Duration::from_micros(100), now);
         target.record_latency(Duration::from_micros(400), now);
@@ -430,7 +431,8 @@ mod tests {
 
     #[test]
     fn a_newcomer_gets_its_share_little_by_little() {
-        let (start, warmup) = (Instant::now(), Warmup::default());
+        let start = Instant::now();
+        let warmup = Warmup::default();
         let target = UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), start);
         assert_eq!(target.slow_start_share(&warmup, start), 1_000);
         target.begin_slow_start(start);

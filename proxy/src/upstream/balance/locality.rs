@@ -214,7 +214,8 @@ impl PortBalancer {
         let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.is_usable(now);
         let members: Vec<&Candidate> = level.members.iter().filter(is_open).collect();
         let at = |random: u64| members.get(usize::try_from(random % members.len().max(1) as u64).unwrap_or(0)).copied();
-        let (first, second) = (at(random & 0xFFFF_FFFF)?, at(random >> 32)?);
+        let first = at(random & 0xFFFF_FFFF)?;
+        let second = at(random >> 32)?;
         let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
         let chosen = if is_better { second } else { first };
         chosen.admits(now).then(|| planned.new_pick(self, pick.proximity, chosen, now))
@@ -259,7 +260,8 @@ impl PortBalancer {
         plan(service, port, self.place.by(service.options.preference), &fits).levels.into_iter().find_map(|level| {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
-            let (policy, candidate) = (service.traffic_policy(port), self.new_candidate(&destination, port, now));
+            let policy = service.traffic_policy(port);
+            let candidate = self.new_candidate(&destination, port, now);
             Some(Pick::new(
                 self,
                 policy,
@@ -275,7 +277,8 @@ impl PortBalancer {
         let key = upstream.key(port);
         let gateway = key.gateway_key().map(|gateway| self.target_state(gateway, now, false));
         gateway.iter().for_each(|gateway| gateway.lead_to_others());
-        let (weight, target) = (upstream.weight(), self.target_state(key, now, false));
+        let weight = upstream.weight();
+        let target = self.target_state(key, now, false);
         Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway, group: None }
     }
 

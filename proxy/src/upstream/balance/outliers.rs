@@ -162,7 +162,10 @@ impl OutlierRecord {
         self.abandoned_calls = None;
         match self.state {
             OutlierState::Ejected { .. } if self.probe_latency.is_some() => *self = Self::default(),
-            OutlierState::Trial { .. } => (self.state, self.probe_latency) = (OutlierState::Probation, None),
+            OutlierState::Trial { .. } => {
+                self.state = OutlierState::Probation;
+                self.probe_latency = None;
+            }
             OutlierState::Healthy | OutlierState::Probation | OutlierState::Ejected { .. } => return false,
         }
         true
@@ -257,13 +260,15 @@ impl OutlierRecord {
                     return None;
                 }
                 if is_exempt {
-                    (self.failures, self.gateway_errors) = (0, 0);
+                    self.failures = 0;
+                    self.gateway_errors = 0;
                     return None;
                 }
             }
             OutlierState::Trial { .. } | OutlierState::Probation => {}
         }
-        (self.probe_latency, self.is_ejected_for_errors) = (None, !failure.is_certain());
+        self.probe_latency = None;
+        self.is_ejected_for_errors = !failure.is_certain();
         Some(self.eject(policy, now))
     }
 
@@ -273,7 +278,8 @@ impl OutlierRecord {
         let ejected_for = doubled.min(policy.longest.max(least));
         self.abandoned_calls = None;
         self.ejections = self.ejections.saturating_add(1);
-        (self.failures, self.gateway_errors) = (0, 0);
+        self.failures = 0;
+        self.gateway_errors = 0;
         self.state = OutlierState::Ejected { until: now + ejected_for };
         self.last_ejection_end = Some(now + ejected_for);
         ejected_for
@@ -355,7 +361,8 @@ mod tests {
 
     #[test]
     fn failure_count_resets_when_destination_is_exempt_from_ejection() {
-        let (now, policy) = (Instant::now(), OutlierDetection::default());
+        let now = Instant::now();
+        let policy = OutlierDetection::default();
         let mut record = OutlierRecord::default();
         for _ in 0..10 {
             assert_eq!(record.record_failure(FailureKind::ServerError, &policy, true, now), None);

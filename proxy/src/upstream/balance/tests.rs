@@ -81,7 +81,8 @@ struct Fixture {
 
 impl Fixture {
     fn of(endpoints: u8) -> Self {
-        let (balancer, service) = (balancer(), service(endpoints));
+        let balancer = balancer();
+        let service = service(endpoints);
         Self { traffic: balancer.port_balancer(&service, PORT), balancer, service }
     }
 
@@ -92,7 +93,8 @@ impl Fixture {
 
 #[test]
 fn clients_stay_with_an_instance_until_it_fails() {
-    let (fixture, now) = (Fixture::of(5), Instant::now());
+    let fixture = Fixture::of(5);
+    let now = Instant::now();
     let instances = || -> Vec<UpstreamKey> {
         let pick = |client: u8| fixture.traffic.pick_for(&fixture.service, PORT, client, now).expect("an instance");
         (0..100).map(|client| pick(client).key().clone()).collect()
@@ -227,7 +229,8 @@ fn session_setup_does_not_count_as_latency() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
     let mut new = fixture.pick(&TriedDestinations::default(), start).expect("a destination");
-    let (asked, answered) = (start + Duration::from_millis(500), start + Duration::from_millis(505));
+    let asked = start + Duration::from_millis(500);
+    let answered = start + Duration::from_millis(505);
     new.restart_timer(asked);
     new.record_success(answered);
     let new = key_of(new);
@@ -245,10 +248,12 @@ fn session_setup_does_not_count_as_latency() {
 
 #[test]
 fn upload_time_does_not_count_as_latency() {
-    let (fixture, start) = (Fixture::of(2), Instant::now());
+    let fixture = Fixture::of(2);
+    let start = Instant::now();
     let pick = |now| fixture.pick(&TriedDestinations::default(), now).expect("a destination");
     (0..100).for_each(|_| pick(start).record_success(start + Duration::from_millis(5)));
-    let (mut upload, end) = (pick(start), start + Duration::from_secs(1));
+    let mut upload = pick(start);
+    let end = start + Duration::from_secs(1);
     upload.ignore_latency();
     upload.record_success(end);
     let taker = key_of(upload);
@@ -267,7 +272,8 @@ fn a_newcomer_gets_little_at_first() {
             .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == newcomer))
             .count()
     };
-    let (at_first, later) = (picks(start), picks(start + Duration::from_secs(20)));
+    let at_first = picks(start);
+    let later = picks(start + Duration::from_secs(20));
     assert!((20..100).contains(&at_first), "a tenth of a half: {at_first}");
     assert!((400..600).contains(&later), "{later}");
 }
@@ -446,7 +452,8 @@ fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
 
 #[test]
 fn a_remote_sidecar_is_found_through_each_of_its_gateways() {
-    let (mut backend, id) = (remote(1, 1), SidecarId::of(([10, 1, 1, 1], 15006).into()));
+    let mut backend = remote(1, 1);
+    let id = SidecarId::of(([10, 1, 1, 1], 15006).into());
     let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
     let first = GatewayEndpoint { can_select_sidecar: true, ..gateways[&1].clone() };
     *gateways = BTreeMap::from([

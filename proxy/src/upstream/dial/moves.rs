@@ -49,7 +49,9 @@ impl OutboundMoves {
     /// Accepts each migration offer from the peer, and requests one when the current address leaves the view. Calls
     /// `on_move` after each migration.
     pub(in crate::upstream) async fn run(mut self: Box<Self>, on_move: impl Fn()) -> Infallible {
-        let (mut used, mut failures, mut quiet_until) = (None, 0, Instant::now());
+        let mut used = None;
+        let mut failures = 0;
+        let mut quiet_until = Instant::now();
         loop {
             let offer = match timeout(VIEW_CHECK_INTERVAL, self.signals.next_signal()).await {
                 Ok(MoveSignal::Offer(offer)) if used != Some(offer) => offer,
@@ -68,7 +70,9 @@ impl OutboundMoves {
             {
                 Ok((stream, way)) => {
                     tracing::debug!(service = %self.service, from = %self.current_address, to = %way, "moving a session to a new connection");
-                    (used, failures, self.current_address) = (Some(offer), 0, way);
+                    used = Some(offer);
+                    failures = 0;
+                    self.current_address = way;
                     if self.switch.move_to(stream).await {
                         on_move();
                     }
@@ -117,7 +121,8 @@ impl OutboundMoves {
         MoveOffer { secret, sidecar }: MoveOffer,
     ) -> io::Result<(TunableStream, SocketAddr)> {
         let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
-        let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());
+        let sni = self.peer.trust_domain.instance_sni(&label, &self.service);
+        let peer = self.peer.clone();
         let config = self.identity.client_config(Arc::new(move |id: &SpiffeId| *id == peer), &[MOVE_ALPN]);
         let way =
             |address| DialCandidate { hedge_delay_min: RELAYED_HEDGE_DELAY_MIN, ..DialCandidate::new(address, true) };

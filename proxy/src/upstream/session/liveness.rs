@@ -192,11 +192,13 @@ impl SessionLiveness {
         first_message: watch::Receiver<FirstMessage>,
         streams: &StreamCount,
     ) {
-        let (mut used_at, counts) = (Instant::now(), pinger.activity_counters());
+        let mut used_at = Instant::now();
+        let counts = pinger.activity_counters();
         loop {
             // Add one for the ping's own write.
             let written = counts().0 + 1;
-            let (sent, hedge_delay) = (Instant::now(), self.state.lock().path.hedge_delay(measured));
+            let sent = Instant::now();
+            let hedge_delay = self.state.lock().path.hedge_delay(measured);
             self.state.lock().path.record_ping_sent(sent);
             let mut looked = sent;
             let look = |silence: PingWait| {
@@ -249,7 +251,8 @@ impl SessionLiveness {
                 path.record_use();
                 *used_at = Instant::now();
             }
-            let (looked, (_, signs)) = (Instant::now(), counts());
+            let looked = Instant::now();
+            let (_, signs) = counts();
             sleep(PING_INTERVAL_MIN).await;
             if counts().1 != signs {
                 self.record_answer(looked);
@@ -321,7 +324,8 @@ mod tests {
         let (near, far) = duplex(1 << 16);
         let (_sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
-        let (liveness, start) = (SessionLiveness::new(Arc::new(PathLiveness::new(true))), Instant::now());
+        let liveness = SessionLiveness::new(Arc::new(PathLiveness::new(true)));
+        let start = Instant::now();
         tokio::spawn(async move {
             let mut server = h2::server::Builder::new().handshake::<_, Bytes>(far).await.expect("open");
             for second in 0.. {
@@ -364,10 +368,12 @@ mod tests {
 
     /// Opens a session on `path`, to a peer that answers for the time `answers_for`.
     async fn session_that_freezes(path: &Arc<PathLiveness>, answers_for: Duration) -> Arc<SessionLiveness> {
-        let ((near, far), liveness) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
+        let (near, far) = duplex(1 << 16);
+        let liveness = Arc::new(SessionLiveness::new(path.clone()));
         let (sender, mut connection) =
             Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
-        let (pinger, watched) = (connection.take_pinger(), liveness.clone());
+        let pinger = connection.take_pinger();
+        let watched = liveness.clone();
         tokio::spawn(connection.run());
         tokio::spawn(async move {
             let _sender = sender;
@@ -390,7 +396,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sessions_on_a_path_ping_in_rotation_and_need_a_ping_after_idling() {
-        let (path, second) = (Arc::new(PathLiveness::new(true)), Duration::from_secs(1));
+        let path = Arc::new(PathLiveness::new(true));
+        let second = Duration::from_secs(1);
         let sessions = futures_util::future::join_all((0..16).map(|_| responsive_session(&path))).await;
         let pinged_within = async |time| {
             let began = Instant::now();

@@ -88,8 +88,11 @@ impl Session {
             idle_since: AtomicU64::new(0),
             last_pair: SessionPair::default(),
         });
-        let (pinger, word, streams) = (connection.take_pinger(), first_message.clone(), session.streams.clone());
-        let (own, moved) = (Arc::downgrade(&session), pool.metrics.sessions_moved.clone());
+        let pinger = connection.take_pinger();
+        let word = first_message.clone();
+        let streams = session.streams.clone();
+        let own = Arc::downgrade(&session);
+        let moved = pool.metrics.sessions_moved.clone();
         let watching = OnWake::new(async move {
             let on_move = || {
                 moved.inc();

@@ -248,8 +248,8 @@ impl OpenDestinations<'_> {
                     SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
                 // At the stalled address, require a recent response: other sessions may not have noticed yet that the
                 // gateway hangs.
-                let (since, stall_signal) =
-                    ((callee.key.address() == stalled.address()).then_some(since), StallSignal::default());
+                let since = (callee.key.address() == stalled.address()).then_some(since);
+                let stall_signal = StallSignal::default();
                 let mut alive = pin!(sessions.is_alive(callee, since, &stall_signal));
                 let first = stall_signal.watch_attempt(alive.as_mut(), None).await;
                 if !matches!(first, WatchOutcome::Ended(true)) && callee.key != stalled {
@@ -260,7 +260,8 @@ impl OpenDestinations<'_> {
             };
             is_alive.then_some(pick)
         };
-        let (mut avoided, mut probes) = (tried.clone(), FuturesUnordered::new());
+        let mut avoided = tried.clone();
+        let mut probes = FuturesUnordered::new();
         let mut next = self.pick_by_key(stalled).or_else(|| self.pick_other(tried, since));
         loop {
             if let Some(pick) = next.take() {
@@ -285,7 +286,8 @@ impl OpenDestinations<'_> {
     /// last resort.
     fn pick_other(&self, avoided: &TriedDestinations, since: Instant) -> Option<Pick> {
         let Destinations { balancer, traffic, sessions, port, .. } = self.all;
-        let (service, mut elsewhere) = (self.current_service(), avoided.clone());
+        let service = self.current_service();
+        let mut elsewhere = avoided.clone();
         let silent = avoided.racing.iter().filter(|(key, _)| !sessions.has_answered_since(key, since));
         elsewhere.unresponsive.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [&elsewhere, avoided].into_iter().find_map(|avoided| {

@@ -193,7 +193,8 @@ impl<'a> Engine<'a> {
         };
         match command {
             AttemptCommand::Send(backoff) => {
-                (self.attempts, self.is_retry_charged) = (self.attempts + 1, backoff.is_some())
+                self.attempts = self.attempts + 1;
+                self.is_retry_charged = backoff.is_some();
             }
             AttemptCommand::Switch | AttemptCommand::Hedge => self.attempts += 1,
             AttemptCommand::Revisit(_) => self.revisits += 1,
@@ -384,8 +385,11 @@ mod tests {
 
     /// Returns the commands, and the reason that the client gets.
     fn run(call: &str, events: &str) -> (String, Option<String>) {
-        let (start, has, budget) = (Instant::now(), |word| call.contains(word), RetryBudget::default());
-        let (severe_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("severe").into()));
+        let start = Instant::now();
+        let has = |word| call.contains(word);
+        let budget = RetryBudget::default();
+        let severe_at = start + Duration::from_millis(600);
+        let now = start + Duration::from_secs(has("severe").into());
         let method = call.split(' ').next().and_then(|method| method.parse().ok()).expect("a method");
         let safety = if has("connection") { RetrySafety::Connection } else { RetrySafety::from_method(&method) };
         let attempts = call.split_once('=').map(|(_, attempts)| attempts.parse().expect("a number"));

@@ -45,7 +45,8 @@ pub(crate) struct AttemptFailure {
 
 impl AttemptFailure {
     pub(crate) fn not_delivered(cause: Cause, reason: impl ToString) -> Self {
-        let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
+        let delivery = Delivery::NotDelivered;
+        let status = StatusCode::SERVICE_UNAVAILABLE;
         Self {
             delivery,
             status,
@@ -73,7 +74,8 @@ impl AttemptFailure {
     }
 
     pub(crate) fn no_response(delivery: Delivery, reason: impl ToString) -> Self {
-        let (status, ending) = (StatusCode::BAD_GATEWAY, AttemptOutcome::ConnectionBroken);
+        let status = StatusCode::BAD_GATEWAY;
+        let ending = AttemptOutcome::ConnectionBroken;
         Self { delivery, status, ending, ..Self::not_delivered(Cause::Instance, reason) }
     }
 }

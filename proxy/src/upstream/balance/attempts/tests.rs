@@ -57,13 +57,16 @@ async fn run_failing_get(
 ) -> (Vec<u8>, Duration) {
     let view = empty_view();
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
-    let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| later.clone());
+    let traffic = &balancer.port_balancer(service, PORT);
+    let refresh = &|| later.clone();
     let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
     let rules =
         AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-    let (mut attempts, stall_signals) =
-        (Attempts::new(destinations, BalancerContext::default(), None, rules), Default::default());
-    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&stall_signals));
+    let mut attempts = Attempts::new(destinations, BalancerContext::default(), None, rules);
+    let stall_signals = Default::default();
+    let began = Instant::now();
+    let mut tried = Vec::new();
+    let mut hedged = HedgeState::new(&stall_signals);
     let start = |start, _| std::future::ready((pick_of(start), Err::<(), _>(TestError::Other)));
     while let Some((pick, _)) = attempts.next_result(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
@@ -77,7 +80,8 @@ async fn run_failing_get(
 
 #[tokio::test(start_paused = true)]
 async fn client_affinity_always_picks_the_same_instance() {
-    let (service, balancer) = (service_with_affinity(5), balancer());
+    let service = service_with_affinity(5);
+    let balancer = balancer();
     let first = async || run_failing_get(&service, &balancer, None, |_| REFUSED).await.0[0];
     for _ in 0..20 {
         assert_eq!(first().await, first().await);
@@ -93,7 +97,9 @@ async fn retry_uses_the_updated_endpoints_of_the_service() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusing_destination_is_retried_when_no_other_is_left() {
-    let (only, both, many) = (service(1), service(2), service(9));
+    let only = service(1);
+    let both = service(2);
+    let many = service(9);
     let mut pauses = Vec::new();
     for _ in 0..50 {
         let (who, took) = run_failing_get(&only, &balancer(), None, |_| REFUSED).await;
@@ -154,12 +160,14 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
     // The budget does not refill over time.
     let retries = RetryBudget { per_second: 0, ..both.traffic.retries.clone() };
     both.traffic = Arc::new(TrafficPolicy { retries: retries.clone(), ..TrafficPolicy::clone(&both.traffic) });
-    let (both, balancer) = (Arc::new(both), balancer());
+    let both = Arc::new(both);
+    let balancer = balancer();
     let mut revisits = 0;
     for _ in 0..retries.saved_max {
         revisits += run_failing_get(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
     }
-    let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
+    let spare = retries.saved_max / 2;
+    let earned = retries.saved_max * retries.per_request_permille / 1_000;
     assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
     let (who, _) = run_failing_get(&both, &balancer, None, |_| (Delivery::Unknown, Duration::ZERO)).await;
     assert_eq!(who.len(), 2, "a request that was sent is still repeated");
@@ -167,17 +175,19 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
-    let (service, balancer, view) = (&service_with_affinity(2), &balancer(), empty_view());
+    let service = &service_with_affinity(2);
+    let balancer = &balancer();
+    let view = empty_view();
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
-    let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| None);
+    let traffic = &balancer.port_balancer(service, PORT);
+    let refresh = &|| None;
     for (is_dry_run, ending) in [(true, AttemptOutcome::Grpc(0)), (false, AttemptOutcome::Grpc(13))].repeat(5) {
         let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
         let rules =
             AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-        let (mut attempts, stall_signals) = (
-            Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules),
-            Default::default(),
-        );
+        let mut attempts =
+            Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules);
+        let stall_signals = Default::default();
         let start = |start, _| std::future::ready((pick_of(start), Ok::<(), TestError>(())));
         let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
         attempts.record_ending(&pick, ending);

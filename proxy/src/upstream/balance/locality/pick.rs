@@ -127,7 +127,8 @@ impl Pick {
         self.record_alive_with_latency(OutlierRecord::record_response_start, now);
         self.eject_suspect_if_hung(now);
         self.header_latency_secs = self.is_timed.then(|| self.time_waited(now).as_secs_f32());
-        (self.is_timed, self.suspect) = (false, None);
+        self.is_timed = false;
+        self.suspect = None;
         self.has_response = true;
     }
 
@@ -148,7 +149,8 @@ impl Pick {
             if has_failed { OutlierRecord::record_opened_after_failure } else { OutlierRecord::record_opened },
             now,
         );
-        (self.is_timed, self.waiting_since) = (false, now);
+        self.is_timed = false;
+        self.waiting_since = now;
     }
 
     /// Records a successful response: updates the latency, and readmits an ejected destination whose recovery this
@@ -236,7 +238,8 @@ impl Pick {
             }
             HealthOutcome::Failed(failure) => self.record_failure(failure, now),
             HealthOutcome::Unanswered(kind) => {
-                let (target, waited) = (self.target(), self.time_waited(now));
+                let target = self.target();
+                let waited = self.time_waited(now);
                 let since = now.checked_sub(waited.min(target.time_since_response(now))).unwrap_or(now);
                 let policy = &self.policy.outliers;
                 self.update_outlier_record(target, &"it hangs", |record| {

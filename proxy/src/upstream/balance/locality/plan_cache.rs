@@ -145,8 +145,8 @@ impl PortBalancer {
         let expires: Cell<Option<Instant>> = Cell::new(None);
         // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
-        let (policy, ejection_limit) =
-            (service.traffic_policy(port).clone(), EjectionLimit::for_service_port(service, port));
+        let policy = service.traffic_policy(port).clone();
+        let ejection_limit = EjectionLimit::for_service_port(service, port);
         let is_within_cluster = ejection_limit == EjectionLimit::WithinCluster;
         let is_usable = |key: UpstreamKey| {
             let target = self.target_state(key, now, !is_first);
@@ -161,7 +161,8 @@ impl PortBalancer {
                 is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
             })
         };
-        let (mut plan, whole) = (plan_for(service), scope::service_to_compare(service, port));
+        let mut plan = plan_for(service);
+        let whole = scope::service_to_compare(service, port);
         let wider = whole.filter(|_| service.alternatives.is_some());
         let wider = wider.map(|whole| plan_for(&decide_standby(whole, port, |_| None).restrict(whole)));
         let compared = whole.map(|whole| self.update_comparison(whole, port, wider.as_ref().unwrap_or(&plan), now));
