@@ -51,7 +51,7 @@ pub struct Balancer {
     services: RwLock<BTreeMap<ServiceName, Arc<PortBalancer>>>,
     /// The balancers of subsets, and of ports with their own traffic policy.
     parts: RwLock<BTreeMap<BalancerKey, Arc<PortBalancer>>>,
-    chance: Rng,
+    rng: Rng,
     /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
     /// The address of this sidecar's workload.
@@ -74,10 +74,17 @@ impl Balancer {
         own_address: Option<IpAddr>,
         comparisons: Arc<Comparisons>,
     ) -> Self {
-        let chance = Rng::seeded();
-        let services = RwLock::default();
-        let parts = RwLock::default();
-        Self { services, parts, own_client: chance.next(), own_address, chance, place, metrics, comparisons }
+        let rng = Rng::seeded();
+        Self {
+            services: RwLock::default(),
+            parts: RwLock::default(),
+            own_client: rng.next(),
+            own_address,
+            rng,
+            place,
+            metrics,
+            comparisons,
+        }
     }
 
     /// Returns the balancer of a service's port. Callers read the policy from the current `service`, so that a changed
@@ -87,6 +94,7 @@ impl Balancer {
         if service.subset.is_none() && own_port.is_none() {
             return self.get_or_insert(&self.services, &service.name, service, port);
         }
+
         let part = (service.name.clone(), service.subset.clone(), own_port);
         self.get_or_insert(&self.parts, &part, service, port)
     }
@@ -102,6 +110,7 @@ impl Balancer {
         if let Some(known) = known {
             return known;
         }
+
         let mut all = all.write();
         if all.len() >= SERVICES_MAX {
             all.retain(|_, traffic| Arc::strong_count(traffic) > 1 || traffic.permits().are_taken());
@@ -116,14 +125,12 @@ impl Balancer {
             if let Some(whole) = self.services.read().get(name) {
                 whole.note_version(service, now);
             }
+
             let parts = self.parts.read();
-            for ((_, subset, _), part) in
-                parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name)
-            {
-                part.note_version(
-                    subset.as_ref().and_then(|subset| service.subsets.get(subset)).unwrap_or(service),
-                    now,
-                );
+            let parts_of_service = parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name);
+            for ((_, subset, _), part) in parts_of_service {
+                let subset = subset.as_ref().and_then(|subset| service.subsets.get(subset));
+                part.note_version(subset.unwrap_or(service), now);
             }
         }
     }
@@ -148,7 +155,7 @@ impl Balancer {
 
     /// A random number; see [`Rng`].
     pub fn random(&self) -> u64 {
-        self.chance.next()
+        self.rng.next()
     }
 }
 
@@ -158,9 +165,8 @@ struct Rng(AtomicU64);
 
 impl Rng {
     fn seeded() -> Self {
-        Self(AtomicU64::new(
-            simulated_network().map_or_else(|| RandomState::new().hash_one(0), |network| network.seed()),
-        ))
+        let seed = simulated_network().map_or_else(|| RandomState::new().hash_one(0), |network| network.seed());
+        Self(AtomicU64::new(seed))
     }
 
     fn next(&self) -> u64 {

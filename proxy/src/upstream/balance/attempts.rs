@@ -222,6 +222,7 @@ impl<'a> Attempts<'a> {
             self.engine.failure = Some(Box::new(AttemptFailure::no_current_report()));
             return None;
         }
+
         self.began = Instant::now();
         self.engine.holds_until = self.destinations.standby_wait_max().map(|wait| self.began + wait);
         self.destinations.pick_first(&self.call, self.began)
@@ -251,10 +252,12 @@ impl<'a> Attempts<'a> {
                 sleep_until(until).await;
                 return self.pick_after_hold();
             }
+
             let (AttemptCommand::Send(backoff) | AttemptCommand::Revisit(backoff)) = command else { return None };
             if let Some(until) = backoff {
                 sleep_until(until).await;
             }
+
             self.began = Instant::now();
             if matches!(command, AttemptCommand::Revisit(_)) {
                 return self.destinations.pick_untried(&self.tried.for_revisit()?);
@@ -262,7 +265,9 @@ impl<'a> Attempts<'a> {
             if let Some(pick) = self.destinations.pick_again(&self.call, &self.tried) {
                 return Some(pick);
             }
-            command = self.step(AttemptEvent::AllTried { has_prompt_failure: self.tried.for_revisit().is_some() });
+
+            let has_prompt_failure = self.tried.for_revisit().is_some();
+            command = self.step(AttemptEvent::AllTried { has_prompt_failure });
         }
     }
 
@@ -272,58 +277,74 @@ impl<'a> Attempts<'a> {
         if self.destinations.standby_wait_max().is_none() {
             self.engine.holds_until = None;
         }
-        self.destinations.pick_again(&self.call, &self.tried).or_else(|| {
-            self.tried = TriedDestinations::default();
-            self.destinations.pick_again(&self.call, &self.tried)
-        })
+        if let Some(pick) = self.destinations.pick_again(&self.call, &self.tried) {
+            return Some(pick);
+        }
+
+        self.tried = TriedDestinations::default();
+        self.destinations.pick_again(&self.call, &self.tried)
     }
 
-    /// Executes the engine's commands while the attempt at `to` is stalled. Returns the destination to switch or hedge
-    /// to, and never resolves if there is none.
-    async fn pick_while_stalled(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
+    /// Executes the engine's commands while the attempt at `stalled` is stalled. Returns the destination to switch or
+    /// hedge to, and never resolves if there is none.
+    async fn pick_while_stalled(&mut self, stalled: &UpstreamKey, attempt: AttemptStall) -> Pick {
+        let AttemptStall { stall, is_sent } = attempt;
         // A dial inherits the stall of its path, which another service may have had for long.
-        self.destinations.record_stall(to, stall.since.max(self.began));
-        let mut way = None;
-        let severe_at = stall.severe_at;
-        let found = loop {
-            match (self.step(AttemptEvent::Stalled { severe_at, is_sent, has_alternative: way.is_some() }), way.take())
-            {
+        self.destinations.record_stall(stalled, stall.since.max(self.began));
+
+        let mut alternative = None;
+        let chosen = loop {
+            let has_alternative = alternative.is_some();
+            let command = self.step(AttemptEvent::Stalled { severe_at: stall.severe_at, is_sent, has_alternative });
+            match (command, alternative.take()) {
                 (AttemptCommand::FindAlternative, _) => tokio::select! {
                     biased;
-                    () = self.destinations.wait_for_change(to) => {}
-                    found = self.destinations.find_responsive(&self.tried, to, stall.since) => way = Some(found),
+                    () = self.destinations.wait_for_change(stalled) => {}
+                    found = self.destinations.find_responsive(&self.tried, stalled, stall.since) => {
+                        alternative = Some(found);
+                    }
                 },
                 (AttemptCommand::Switch | AttemptCommand::Hedge, Some(found)) => break found,
                 (AttemptCommand::Wait(Some(until)), _) => sleep_until(until).await,
                 _ => pending().await,
             }
         };
-        if let Some(left) = self.destinations.pick_by_key(to).filter(|_| found.key() != to) {
-            if stall.is_severe() {
-                let is_instance = self.destinations.all.sessions.has_answered_since(to, stall.since);
-                self.record_ending(
-                    &left,
-                    if is_instance { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed },
-                );
-            }
-            if is_sent && self.body.is_some() {
-                self.tried.record_failed(&left, false);
-            }
+
+        if let Some(left) = self.destinations.pick_by_key(stalled)
+            && chosen.key() != stalled
+        {
+            self.record_left_stalled(&left, attempt);
         }
         self.began = Instant::now();
-        found
+        chosen
+    }
+
+    /// Records that the call has turned from a stalled destination to another one.
+    fn record_left_stalled(&mut self, left: &Pick, AttemptStall { stall, is_sent }: AttemptStall) {
+        if stall.is_severe() {
+            let is_path_alive = self.destinations.all.sessions.has_answered_since(left.key(), stall.since);
+            let ending = if is_path_alive { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed };
+            self.record_ending(left, ending);
+        }
+        if is_sent && self.body.is_some() {
+            self.tried.record_failed(left, false);
+        }
     }
 
     /// Records an attempt's outcome for outlier detection. A destination's repeated failure within one request is
     /// ignored, unless the attempt tests its recovery from an ejection.
     pub(crate) fn record_ending(&self, pick: &Pick, ending: AttemptOutcome) {
-        let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
         // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
-        if !self.call.is_dry_run
-            && !matches!(ending.health_outcome(), HealthOutcome::Failed(failure) if is_excused(failure))
-        {
-            pick.record_ending(ending, Instant::now());
+        if self.call.is_dry_run {
+            return;
         }
+        if let HealthOutcome::Failed(failure) = ending.health_outcome()
+            && self.engine.revisits > 0
+            && !pick.is_on_trial(failure)
+        {
+            return;
+        }
+        pick.record_ending(ending, Instant::now());
     }
 
     /// Records an attempt that got no response.
@@ -332,12 +353,16 @@ impl<'a> Attempts<'a> {
         tracing::debug!(service = %self.destinations.all.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
         self.record_ending(pick, ending);
         self.destinations.record_failure(pick, &failure);
-        self.tried.unresponsive.extend((ending == AttemptOutcome::ConnectFailed).then(|| pick.key().path()));
+
+        if ending == AttemptOutcome::ConnectFailed {
+            self.tried.unresponsive.push(pick.key().path());
+        }
         let round_trip = self.destinations.all.sessions.round_trip(pick.key()).unwrap_or_default();
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = self.engine.rules.retry.is_some()
             || Instant::now() - self.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
         self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
+
         self.step(AttemptEvent::Failed(Box::new(failure)));
     }
 
@@ -371,7 +396,7 @@ fn try_charge(
 
     let is_within_budget = match cost {
         RetryCost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
-        RetryCost::SpareRetry => traffic.lock_budget().spend_spare(&policy.retries, now),
+        RetryCost::SpareRetry => traffic.lock_budget().try_withdraw_spare(&policy.retries, now),
     };
     if is_within_budget {
         *held = permit;

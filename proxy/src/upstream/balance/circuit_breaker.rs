@@ -45,10 +45,10 @@ pub enum ResourceKind {
 
 /// A limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{most} {kind} to this service are under way from here already")]
+#[error("{limit} {kind} to this service are under way from here already")]
 pub struct BreakerOverflow {
     kind: ResourceKind,
-    most: usize,
+    limit: usize,
 }
 
 impl fmt::Display for ResourceKind {
@@ -115,15 +115,18 @@ impl Permits {
     /// # Errors
     /// [`BreakerOverflow`], if the limit for `kind` is reached.
     pub fn try_acquire(&self, kind: ResourceKind, limits: &CircuitBreaker) -> Result<BreakerPermit, BreakerOverflow> {
-        let (taken, most) = match kind {
+        let (taken, limit) = match kind {
             ResourceKind::Requests => (&self.requests, limits.requests),
             ResourceKind::Connections => (&self.connections, limits.connections),
             ResourceKind::Pending => (&self.pending, limits.pending),
             ResourceKind::Retries => (&self.retries, limits.retries),
         };
-        let one_more = |count: usize| (count < most).then_some(count + 1);
-        let free = taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
-        free.map(|_| BreakerPermit(taken.clone())).map_err(|_| BreakerOverflow { kind, most })
+
+        let one_more = |count: usize| (count < limit).then_some(count + 1);
+        match taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more) {
+            Ok(_) => Ok(BreakerPermit(taken.clone())),
+            Err(_) => Err(BreakerOverflow { kind, limit }),
+        }
     }
 }
 
@@ -131,14 +134,14 @@ impl Permits {
 #[derive(Debug)]
 pub struct RetryTokens {
     saved_milli: u64,
-    at: Instant,
+    refilled_at: Instant,
 }
 
 impl RetryTokens {
     /// A full budget.
     #[must_use]
     pub fn new(policy: &RetryBudget, now: Instant) -> Self {
-        Self { saved_milli: policy.saved_max * 1_000, at: now }
+        Self { saved_milli: policy.saved_max * 1_000, refilled_at: now }
     }
 
     /// Adds the fraction of a retry that each request earns to the budget.
@@ -149,17 +152,17 @@ impl RetryTokens {
 
     /// Takes one retry from the budget. Returns false if none is left.
     pub fn try_withdraw(&mut self, policy: &RetryBudget, now: Instant) -> bool {
-        self.spend_above(0, policy, now)
+        self.try_withdraw_above(0, policy, now)
     }
 
     /// Takes one retry, if at least half of the maximum remains afterwards.
-    pub fn spend_spare(&mut self, policy: &RetryBudget, now: Instant) -> bool {
-        self.spend_above(policy.saved_max * 1_000 / 2, policy, now)
+    pub fn try_withdraw_spare(&mut self, policy: &RetryBudget, now: Instant) -> bool {
+        self.try_withdraw_above(policy.saved_max * 1_000 / 2, policy, now)
     }
 
-    fn spend_above(&mut self, left_milli: u64, policy: &RetryBudget, now: Instant) -> bool {
+    fn try_withdraw_above(&mut self, reserve_milli: u64, policy: &RetryBudget, now: Instant) -> bool {
         self.refill(policy, now);
-        let enough = self.saved_milli >= left_milli + 1_000;
+        let enough = self.saved_milli >= reserve_milli + 1_000;
         if enough {
             self.saved_milli -= 1_000;
         }
@@ -167,11 +170,11 @@ impl RetryTokens {
     }
 
     fn refill(&mut self, policy: &RetryBudget, now: Instant) {
-        let millis = u64::try_from(now.saturating_duration_since(self.at).as_millis()).unwrap_or(u64::MAX);
+        let millis = u64::try_from(now.saturating_duration_since(self.refilled_at).as_millis()).unwrap_or(u64::MAX);
         // Each millisecond adds `per_second` thousandths. An interval below a millisecond is left to the next call.
         if millis > 0 {
             self.saved_milli = millis.saturating_mul(policy.per_second).saturating_add(self.saved_milli);
-            self.at = now;
+            self.refilled_at = now;
         }
         self.saved_milli = self.saved_milli.min(policy.saved_max * 1_000);
     }

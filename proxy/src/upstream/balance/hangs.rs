@@ -38,10 +38,13 @@ impl CallKind {
         if let Some((method, uri)) = request {
             let is_id = |segment: &&str| segment.contains(|c: char| c.is_ascii_digit());
             let words = uri.path().split('/').filter(|segment| !is_id(segment));
-            let keys =
-                uri.query().into_iter().flat_map(|query| query.split('&')).filter_map(|pair| pair.split('=').next());
-            words.chain(keys).chain([method.as_str()]).for_each(|part| part.hash(&mut hasher));
+            let pairs = uri.query().into_iter().flat_map(|query| query.split('&'));
+            let keys = pairs.filter_map(|pair| pair.split('=').next());
+            for part in words.chain(keys).chain([method.as_str()]) {
+                part.hash(&mut hasher);
+            }
         }
+
         Self(hasher.finish().to_le_bytes()[0] % 64)
     }
 
@@ -72,16 +75,13 @@ pub(super) struct AbandonedCalls {
 impl AbandonedCalls {
     /// Creates an empty record for a destination that stopped responding at `since`.
     pub(super) fn new(since: Instant) -> Self {
-        let last_abandoned_at = since;
-        let next_probe = since + UNRESPONSIVE_TIME_MIN;
-        let pause = PROBE_PAUSE;
         Self {
-            last_abandoned_at,
+            last_abandoned_at: since,
             abandoned: 0,
             kinds: 0,
             longest_wait: Duration::ZERO,
-            next_probe,
-            pause,
+            next_probe: since + UNRESPONSIVE_TIME_MIN,
+            pause: PROBE_PAUSE,
             is_decisive: false,
         }
     }
@@ -89,7 +89,7 @@ impl AbandonedCalls {
     pub(super) fn record_abandoned(&mut self, kind: CallKind, waited: Duration, now: Instant) {
         self.last_abandoned_at = now;
         self.abandoned = self.abandoned.saturating_add(1);
-        self.kinds = self.kinds | kind.bit();
+        self.kinds |= kind.bit();
         self.longest_wait = self.longest_wait.max(waited);
     }
 
@@ -138,22 +138,22 @@ mod tests {
         let waited = Duration::from_secs(1);
         let quickly = Duration::from_millis(5);
         for (probe, proofs) in [(CallKind(0), [true, true]), (CallKind(9), [false, true])] {
-            let mut silence = AbandonedCalls::new(start);
-            (0..3).for_each(|kind| silence.record_abandoned(CallKind(kind), waited, start));
+            let mut calls = AbandonedCalls::new(start);
+            (0..3).for_each(|kind| calls.record_abandoned(CallKind(kind), waited, start));
             assert!(
-                !silence.wants_probe(CallKind(0), start)
-                    && !silence.wants_probe(CallKind(9), start + UNRESPONSIVE_TIME_MIN)
+                !calls.wants_probe(CallKind(0), start)
+                    && !calls.wants_probe(CallKind(9), start + UNRESPONSIVE_TIME_MIN)
             );
-            silence.record_abandoned(CallKind(3), waited, start);
+            calls.record_abandoned(CallKind(3), waited, start);
             for (now, is_proof) in [UNRESPONSIVE_TIME_MIN, UNRESPONSIVE_TIME_MIN + PROBE_PAUSE]
                 .map(|after| start + after)
                 .into_iter()
                 .zip(proofs)
             {
-                assert!(silence.wants_probe(probe, now));
-                silence.begin_probe(probe, now);
-                assert!(!silence.wants_probe(probe, now) && !silence.is_hang_proven(waited));
-                assert_eq!(silence.is_hang_proven(quickly), is_proof);
+                assert!(calls.wants_probe(probe, now));
+                calls.begin_probe(probe, now);
+                assert!(!calls.wants_probe(probe, now) && !calls.is_hang_proven(waited));
+                assert_eq!(calls.is_hang_proven(quickly), is_proof);
             }
         }
     }

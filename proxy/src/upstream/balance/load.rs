@@ -55,9 +55,11 @@ impl Latency {
             took + (kept * (average - took) as f64) as u64
         };
         self.average_micros.store(next, Ordering::Relaxed);
+
         let usual = self.usual_micros.load(Ordering::Relaxed);
         let usual = if usual == 0 { took } else { (usual - usual / USUAL_OF + took / USUAL_OF).max(1) };
         self.usual_micros.store(usual, Ordering::Relaxed);
+
         self.at_micros.store(micros(now.saturating_duration_since(self.since)), Ordering::Relaxed);
     }
 
@@ -89,6 +91,12 @@ fn micros(duration: Duration) -> u64 {
 /// chance, and choosing by that would skew the load.
 fn differ_significantly(a: u64, b: u64) -> bool {
     a.max(b).saturating_mul(4) > a.min(b).saturating_mul(5)
+}
+
+/// Returns the time in which an upstream would finish one more request. Multiplying by the weight of the upstream that
+/// it is compared with takes the place of dividing by its own.
+fn finish_time(in_flight: u32, latency: u64, other_weight: u128) -> u128 {
+    (u128::from(in_flight) + 1).saturating_mul(u128::from(latency)).saturating_mul(other_weight)
 }
 
 /// Initial share of a new upstream, in per mille.
@@ -133,7 +141,7 @@ pub(super) struct UpstreamState {
     is_new: AtomicBool,
     arrived: Mutex<Option<Instant>>,
     /// Whether this is a gateway whose destinations are tracked as separate targets.
-    leads_to_others: AtomicBool,
+    is_gateway: AtomicBool,
 }
 
 impl UpstreamState {
@@ -152,17 +160,17 @@ impl UpstreamState {
             record: Mutex::default(),
             is_new: AtomicBool::new(false),
             arrived: Mutex::default(),
-            leads_to_others: AtomicBool::new(false),
+            is_gateway: AtomicBool::new(false),
         }
     }
 
     /// Marks this as a gateway whose destinations are tracked as separate targets.
-    pub(super) fn lead_to_others(&self) {
-        self.leads_to_others.store(true, Ordering::Relaxed);
+    pub(super) fn mark_as_gateway(&self) {
+        self.is_gateway.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn leads_to_others(&self) -> bool {
-        self.leads_to_others.load(Ordering::Relaxed)
+    pub(super) fn is_gateway(&self) -> bool {
+        self.is_gateway.load(Ordering::Relaxed)
     }
 
     /// Begins the upstream's slow start.
@@ -179,23 +187,37 @@ impl UpstreamState {
 
     /// Returns the share of recent calls that the upstream failed or declined, in per mille.
     pub(super) fn error_permille(&self, now: Instant) -> u64 {
-        let unserved = self.error_permille.load(Ordering::Relaxed);
-        let at = || self.latency.since + Duration::from_micros(self.last_error_micros.load(Ordering::Relaxed));
-        if unserved > 0 && now < at() + ERROR_RATE_TTL { unserved } else { 0 }
+        let error_permille = self.error_permille.load(Ordering::Relaxed);
+        if error_permille > 0 && now < self.time_of(&self.last_error_micros) + ERROR_RATE_TTL {
+            error_permille
+        } else {
+            0
+        }
+    }
+
+    /// Returns the time that a field holds as microseconds since the upstream was added.
+    fn time_of(&self, micros: &AtomicU64) -> Instant {
+        self.latency.since + Duration::from_micros(micros.load(Ordering::Relaxed))
     }
 
     /// Updates the error rate with one call. `is_served` is false if the upstream failed or declined it.
     pub(super) fn record_served(&self, is_served: bool, now: Instant) {
-        let unserved = (self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + if is_served { 0 } else { 1_000 })
-            / ERROR_RATE_SMOOTHING;
-        self.error_permille.store(unserved, Ordering::Relaxed);
-        let in_row = self.consecutive_errors.load(Ordering::Relaxed);
-        self.consecutive_errors.store(if is_served { 0 } else { in_row + 1 }, Ordering::Relaxed);
-        if is_served && in_row > 0 {
-            *self.evidence.lock() = None;
+        let sample_permille = if is_served { 0 } else { 1_000 };
+        let weighted_sum = self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + sample_permille;
+        self.error_permille.store(weighted_sum / ERROR_RATE_SMOOTHING, Ordering::Relaxed);
+
+        let errors_before = self.consecutive_errors.load(Ordering::Relaxed);
+        let now_micros = micros(now.saturating_duration_since(self.latency.since));
+        if is_served {
+            self.consecutive_errors.store(0, Ordering::Relaxed);
+            if errors_before > 0 {
+                *self.evidence.lock() = None;
+            }
+            self.last_success_micros.store(now_micros, Ordering::Relaxed);
+        } else {
+            self.consecutive_errors.store(errors_before + 1, Ordering::Relaxed);
+            self.last_error_micros.store(now_micros, Ordering::Relaxed);
         }
-        let at = if is_served { &self.last_success_micros } else { &self.last_error_micros };
-        at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
     }
 
     /// Records an error response of the application, or else a reset or a timeout, of a call that began at `began`.
@@ -217,7 +239,7 @@ impl UpstreamState {
 
     /// Whether the upstream failed or declined its last `calls` calls, and has had no success for [`DEAD_AFTER`].
     pub(super) fn is_failing_all_calls(&self, calls: u64, now: Instant) -> bool {
-        let served_at = self.latency.since + Duration::from_micros(self.last_success_micros.load(Ordering::Relaxed));
+        let served_at = self.time_of(&self.last_success_micros);
         self.consecutive_errors.load(Ordering::Relaxed) >= calls && now >= served_at + DEAD_AFTER
     }
 
@@ -227,13 +249,15 @@ impl UpstreamState {
         if !self.is_new.load(Ordering::Acquire) {
             return 1_000;
         }
+
         let arrived = *self.arrived.lock();
-        let there_for = arrived.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
-        if there_for >= warmup.slow_start {
+        let age = arrived.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
+        if age >= warmup.slow_start {
             self.is_new.store(false, Ordering::Release);
             return 1_000;
         }
-        let grown = there_for.as_millis() * 1_000 / warmup.slow_start.as_millis().max(1);
+
+        let grown = age.as_millis() * 1_000 / warmup.slow_start.as_millis().max(1);
         u64::try_from(grown).unwrap_or(1_000).max(SHARE_PERMILLE_MIN)
     }
 
@@ -259,7 +283,7 @@ impl UpstreamState {
 
     /// Whether calls were abandoned since the last response, and their record satisfies `predicate`.
     pub(super) fn has_abandoned_calls(&self, predicate: impl FnOnce(&AbandonedCalls) -> bool) -> bool {
-        self.is_marked() && self.record.lock().abandoned_calls().is_some_and(|silence| predicate(silence))
+        self.has_failures() && self.record.lock().abandoned_calls().is_some_and(|calls| predicate(calls))
     }
 
     /// Changes the outlier detection record, and updates `has_failures`.
@@ -271,16 +295,16 @@ impl UpstreamState {
     }
 
     /// Whether failures are on record.
-    pub(super) fn is_marked(&self) -> bool {
+    pub(super) fn has_failures(&self) -> bool {
         self.has_failures.load(Ordering::Acquire)
     }
 
     pub(super) fn is_usable(&self, now: Instant) -> bool {
-        !self.is_marked() || self.record.lock().is_usable(now)
+        !self.has_failures() || self.record.lock().is_usable(now)
     }
 
     pub(super) fn ejected_until(&self) -> Option<Instant> {
-        if self.is_marked() { self.record.lock().ejected_until() } else { None }
+        if self.has_failures() { self.record.lock().ejected_until() } else { None }
     }
 
     pub(super) fn is_ejected_for_errors(&self, now: Instant) -> bool {
@@ -288,15 +312,15 @@ impl UpstreamState {
     }
 
     pub(super) fn is_out_for_its_answers(&self, errors_count: bool, now: Instant) -> bool {
-        self.is_marked() && self.record.lock().is_out_for_its_answers(errors_count, now)
+        self.has_failures() && self.record.lock().is_out_for_its_answers(errors_count, now)
     }
 
     pub(super) fn is_on_trial(&self) -> bool {
-        self.is_marked() && self.record.lock().is_on_trial()
+        self.has_failures() && self.record.lock().is_on_trial()
     }
 
     pub(super) fn try_admit(&self, now: Instant) -> bool {
-        !self.is_marked() || self.update_record(|record| record.try_admit(now))
+        !self.has_failures() || self.update_record(|record| record.try_admit(now))
     }
 }
 
@@ -344,10 +368,7 @@ impl LoadCost {
         let other_weight = other.believed_weight(self);
         match (self.latency, other.latency) {
             (Some(ours), Some(theirs)) if differ_significantly(ours, theirs) => {
-                let finishes_in = |load: u32, latency: u64, weight: u128| {
-                    (u128::from(load) + 1).saturating_mul(u128::from(latency)).saturating_mul(weight)
-                };
-                finishes_in(self.in_flight, ours, other_weight) < finishes_in(other.in_flight, theirs, own_weight)
+                finish_time(self.in_flight, ours, other_weight) < finish_time(other.in_flight, theirs, own_weight)
             }
             _ => u128::from(self.in_flight) / own_weight < u128::from(other.in_flight) / other_weight,
         }

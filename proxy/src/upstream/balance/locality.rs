@@ -1,4 +1,4 @@
-//! The balancer of one service: its cached locality plans, and the choice of a destination within them.
+//! The balancer of one service: calls cached locality plans, and the choice of a destination within them.
 
 mod affinity;
 mod ejection;
@@ -17,7 +17,6 @@ use http::uri::Authority;
 use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
-use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Topology};
 use isthmus_model::view::Service;
@@ -36,7 +35,7 @@ use super::load::UpstreamState;
 use crate::comparisons::{Comparisons, SharedComparison};
 use crate::metrics::Metrics;
 
-/// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
+/// The maximum number of remote sidecars per level that one data plane calls, each over calls own session. If there are
 /// more, each data plane uses a different subset.
 pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
 /// The number of destinations tracked per service at which those that are in no plan are dropped.
@@ -96,11 +95,11 @@ impl PortBalancer {
     #[must_use]
     pub fn authority(&self, port: u16) -> Authority {
         let mut authorities = self.authorities.lock();
-        let new = || {
+        let authority = authorities.entry(port).or_insert_with(|| {
             let text = format!("{}:{port}", self.service.host());
             Authority::try_from(text).expect("labels and a number are an authority")
-        };
-        authorities.entry(port).or_insert_with(new).clone()
+        });
+        authority.clone()
     }
 
     /// The permits of the traffic in flight.
@@ -109,12 +108,15 @@ impl PortBalancer {
         &self.permits
     }
 
-    /// Lists the ejected destinations, each with its remaining ejection time.
+    /// Lists the ejected destinations, each with calls remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
-        let targets = self.targets.lock();
-        let left = |target: &Arc<UpstreamState>| target.ejected_until()?.checked_duration_since(now);
-        let ejected = targets.values().filter_map(|target| Some((target.key.clone(), left(target)?)));
-        ejected.map(|(key, left)| (self.service.clone(), key, left)).collect()
+        let mut ejections = Vec::new();
+        for target in self.targets.lock().values() {
+            if let Some(remaining) = target.ejected_until().and_then(|until| until.checked_duration_since(now)) {
+                ejections.push((self.service.clone(), target.key.clone(), remaining));
+            }
+        }
+        ejections
     }
 
     /// The retry budget.
@@ -133,22 +135,25 @@ impl PortBalancer {
         now: Instant,
     ) -> Option<Pick> {
         let planned = self.current_plan(service, port, now);
-        let low = u32::try_from(random & 0xFFFF_FFFF).unwrap_or(0);
-        let fits = |c: &Candidate| !tried.contains(&c.target.key) && c.admits(now);
-        let from = |proximity: Proximity, candidates: &Candidates| {
-            let chosen = candidates.pick_of_two(random >> 32, &planned.policy.warmup, now, fits)?;
-            Some(planned.new_pick(self, proximity, &candidates.members[chosen], now))
-        };
-        let fresh = planned.plan.failover_order(low).filter(|level| !tried.is_level_exhausted(level.proximity));
-        let rest = planned.plan.failover_order(low).filter(|level| tried.is_level_exhausted(level.proximity));
-        let Some(pick) = fresh.chain(rest).find_map(|level| from(level.proximity, planned.candidates(level)?)) else {
-            return self.pick_last_resort(service, port, tried, now);
-        };
-        let receiver = planned
-            .diverted_candidates(pick.key().cluster(), random >> 16, now)
-            .filter(|(proximity, _)| !tried.is_level_exhausted(*proximity));
-        let moved = receiver.and_then(|(proximity, candidates)| from(*proximity, candidates));
-        Some(moved.inspect(|_| pick.release_trial(now)).unwrap_or(pick))
+        let level_draw = u32::try_from(random & 0xFFFF_FFFF).unwrap_or(0);
+        let fits = |candidate: &Candidate| !tried.contains(&candidate.target.key) && candidate.admits(now);
+
+        let levels = || planned.plan.failover_order(level_draw);
+        let fresh = levels().filter(|level| !tried.is_level_exhausted(level.proximity));
+        let exhausted = levels().filter(|level| tried.is_level_exhausted(level.proximity));
+        let pick = fresh.chain(exhausted).find_map(|level| {
+            planned.pick_among(self, level.proximity, planned.candidates(level)?, random >> 32, now, fits)
+        });
+        let Some(pick) = pick else { return self.pick_last_resort(service, port, tried, now) };
+
+        if let Some((proximity, receivers)) = planned.diverted_candidates(pick.key().cluster(), random >> 16, now)
+            && !tried.is_level_exhausted(*proximity)
+            && let Some(diverted) = planned.pick_among(self, *proximity, receivers, random >> 32, now, fits)
+        {
+            pick.release_trial(now);
+            return Some(diverted);
+        }
+        Some(pick)
     }
 
     /// Chooses the destination that `client` has affinity to, unless outlier detection does not admit it. Requests to
@@ -166,11 +171,13 @@ impl PortBalancer {
         let level = planned.plan.failover_order(share).next()?;
         let members = planned.candidates(level)?.members.iter();
         let own = members.max_by(|a, b| a.affinity_score(client).total_cmp(&b.affinity_score(client)))?;
+
         let group = Selection::group_of(score(client, ()));
         let grouped = own.upstream.for_clients(group).map(|upstream| self.new_candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
-        let picked = || planned.new_pick(self, level.proximity, own, now);
-        (own.target.is_usable(now) && own.admits(now)).then(picked)
+
+        let is_admitted = own.target.is_usable(now) && own.admits(now);
+        is_admitted.then(|| planned.new_pick(self, level.proximity, own, now))
     }
 
     /// Returns another destination than that of `pick`, which is suspected of hanging, to get this call as the probe.
@@ -185,13 +192,19 @@ impl PortBalancer {
     ) -> Option<Pick> {
         let suspect = pick.target();
         let planned = self.current_plan(service, port, now);
-        let is_silent = |one: &Candidate| one.target.has_abandoned_calls(|its: &AbandonedCalls| its.is_recent(now));
+        let is_silent = |one: &Candidate| one.target.has_abandoned_calls(|calls: &AbandonedCalls| calls.is_recent(now));
         let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
-        let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
-            let chosen = candidates.pick_of_two(random, &planned.policy.warmup, now, fits)?;
-            Some(planned.new_pick(self, level.proximity, &candidates.members[chosen], now))
-        })?;
-        suspect.update_record(|record| record.abandoned_calls().map(|silence| silence.begin_probe(kind, now)));
+
+        let mut probe =
+            planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
+                planned.pick_among(self, level.proximity, candidates, random, now, fits)
+            })?;
+
+        suspect.update_record(|record| {
+            if let Some(calls) = record.abandoned_calls() {
+                calls.begin_probe(kind, now);
+            }
+        });
         probe.suspect = Some(suspect.clone());
         Some(probe)
     }
@@ -211,13 +224,17 @@ impl PortBalancer {
         let planned = self.current_plan(service, port, now);
         let has_pick = |level: &&Candidates| level.members.iter().any(|m| Arc::ptr_eq(&m.target, pick.target()));
         let level = planned.receivers.values().map(|(_, group)| group).chain(&planned.levels).find(has_pick)?;
+
         let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.is_usable(now);
         let members: Vec<&Candidate> = level.members.iter().filter(is_open).collect();
-        let at = |random: u64| members.get(usize::try_from(random % members.len().max(1) as u64).unwrap_or(0)).copied();
-        let first = at(random & 0xFFFF_FFFF)?;
-        let second = at(random >> 32)?;
-        let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
-        let chosen = if is_better { second } else { first };
+        if members.is_empty() {
+            return None;
+        }
+
+        let sample = |random: u64| members[usize::try_from(random % members.len() as u64).unwrap_or(0)];
+        let first = sample(random & 0xFFFF_FFFF);
+        let second = sample(random >> 32);
+        let chosen = if second.is_cheaper_than(first, now) { second } else { first };
         chosen.admits(now).then(|| planned.new_pick(self, pick.proximity, chosen, now))
     }
 
@@ -232,8 +249,9 @@ impl PortBalancer {
     ) -> Option<Pick> {
         // A plan reaches a remote sidecar through only one gateway, so restrict the plan to the gateway of `key`.
         let gateway = key.gateway_key();
-        self.pick_any(service.with_alternatives(), port, now, |other| other == key || Some(other) == gateway.as_ref())
-            .filter(|pick| pick.key() == key)
+        let fits = |other: &UpstreamKey| other == key || Some(other) == gateway.as_ref();
+        let pick = self.pick_any(service.with_alternatives(), port, now, fits)?;
+        (pick.key() == key).then_some(pick)
     }
 
     /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt
@@ -257,29 +275,26 @@ impl PortBalancer {
         now: Instant,
         fits: impl Fn(&UpstreamKey) -> bool,
     ) -> Option<Pick> {
-        plan(service, port, self.place.by(service.options.preference), &fits).levels.into_iter().find_map(|level| {
-            let mut destinations = level.destinations.into_iter();
-            let destination = destinations.find(|destination| fits(&destination.key(port)))?;
-            let policy = service.traffic_policy(port);
-            let candidate = self.new_candidate(&destination, port, now);
-            Some(Pick::new(
-                self,
-                policy,
-                EjectionLimit::for_service_port(service, port),
-                level.proximity,
-                &candidate,
-                now,
-            ))
-        })
+        let plan = plan(service, port, self.place.by(service.options.preference), &fits);
+        let (proximity, destination) = plan.levels.iter().find_map(|level| {
+            let destination = level.destinations.iter().find(|destination| fits(&destination.key(port)))?;
+            Some((level.proximity, destination))
+        })?;
+
+        let candidate = self.new_candidate(destination, port, now);
+        let ejection_limit = EjectionLimit::for_service_port(service, port);
+        Some(Pick::new(self, service.traffic_policy(port), ejection_limit, proximity, &candidate, now))
     }
 
     fn new_candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {
         let key = upstream.key(port);
         let gateway = key.gateway_key().map(|gateway| self.target_state(gateway, now, false));
-        gateway.iter().for_each(|gateway| gateway.lead_to_others());
-        let weight = upstream.weight();
+        if let Some(gateway) = &gateway {
+            gateway.mark_as_gateway();
+        }
+
         let target = self.target_state(key, now, false);
-        Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway, group: None }
+        Candidate { upstream: Arc::new(upstream.clone()), weight: upstream.weight(), target, gateway, group: None }
     }
 
     /// Returns the state of a destination, and creates it if needed. A new destination begins a slow start if
@@ -287,15 +302,16 @@ impl PortBalancer {
     fn target_state(&self, key: UpstreamKey, now: Instant, needs_slow_start: bool) -> Arc<UpstreamState> {
         let mut targets = self.targets.lock();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {
-            targets.retain(|_, target| Arc::strong_count(target) > 1 || target.is_marked());
+            targets.retain(|_, target| Arc::strong_count(target) > 1 || target.has_failures());
         }
-        let new = |key: &UpstreamKey| {
+
+        let target = targets.entry(key).or_insert_with_key(|key| {
             let target = UpstreamState::new(key.clone(), now);
             if needs_slow_start {
                 target.begin_slow_start(now);
             }
             Arc::new(target)
-        };
-        targets.entry(key).or_insert_with_key(new).clone()
+        });
+        target.clone()
     }
 }

@@ -53,8 +53,12 @@ pub(crate) enum HealthOutcome {
 impl AttemptOutcome {
     /// Returns the outcome according to a response's status and headers.
     pub(crate) fn from_response_head<B>(response: &Response<B>) -> Self {
-        let grpc = (response.status() == StatusCode::OK).then(|| grpc_status(response.headers())).flatten();
-        grpc.map_or(Self::Status(response.status()), Self::Grpc)
+        if response.status() == StatusCode::OK
+            && let Some(code) = grpc_status(response.headers())
+        {
+            return Self::Grpc(code);
+        }
+        Self::Status(response.status())
     }
 
     /// Returns the outcome of a call that was cancelled before any response. A call through a `session` is blamed on
@@ -74,9 +78,8 @@ impl AttemptOutcome {
     pub(super) fn comparison_outcome(self, took: Option<f64>, waited: f64) -> Option<CallOutcome> {
         match self.health_outcome() {
             HealthOutcome::Healthy => Some(CallOutcome::Answered(took)),
-            HealthOutcome::Declined => {
-                Some(if self == Self::Closed { CallOutcome::Closed } else { CallOutcome::Refused })
-            }
+            HealthOutcome::Declined if self == Self::Closed => Some(CallOutcome::Closed),
+            HealthOutcome::Declined => Some(CallOutcome::Refused),
             HealthOutcome::Failed(failure) => (!failure.is_certain()).then_some(CallOutcome::Failed),
             HealthOutcome::Unanswered(_) => Some(CallOutcome::Abandoned(waited)),
             HealthOutcome::Unknown => None,

@@ -10,7 +10,7 @@
 //! | on trial | a response begins | on probation: all requests |
 //! | on trial or probation | a response ends well | healthy, history forgotten |
 //! | on probation | failure | as on trial |
-//! | healthy | another destination answers calls that are abandoned here ([`hangs`](super::hangs)) | ejected for 10 s at least |
+//! | healthy | another destination answers calls that are abandoned here ([`hangs`](super::hangs)) | ejected for 10 s at ejection_min |
 //! | on trial after that | the call is abandoned | ejected, twice as long as the last time |
 //! | ejected for that | response | healthy |
 //!
@@ -173,11 +173,11 @@ impl OutlierRecord {
 
     /// Records a successfully completed response. Returns whether this readmits an ejected destination.
     pub fn record_success(&mut self) -> bool {
-        let is_back = self.record_response_start();
+        let is_readmitted = self.record_response_start();
         if matches!(self.state, OutlierState::Healthy | OutlierState::Probation) {
             *self = Self::default();
         }
-        is_back
+        is_readmitted
     }
 
     /// Records an opened TCP connection as a success, but keeps any evidence of a hang: the kernel accepts connections
@@ -186,10 +186,11 @@ impl OutlierRecord {
         if self.probe_latency.is_some() {
             return false;
         }
-        let silence = self.abandoned_calls.take();
-        let is_back = self.record_success();
-        self.abandoned_calls = silence;
-        is_back
+
+        let calls = self.abandoned_calls.take();
+        let is_readmitted = self.record_success();
+        self.abandoned_calls = calls;
+        is_readmitted
     }
 
     /// Records a successful TCP connect soon after a failure, and returns whether it readmits an ejected destination.
@@ -202,16 +203,16 @@ impl OutlierRecord {
     /// Returns the duration of the resulting ejection, if any.
     pub(super) fn record_abandoned(
         &mut self,
-        (kind, waited): (CallKind, Duration),
+        kind: CallKind,
+        waited: Duration,
         since: Instant,
         policy: &OutlierDetection,
         now: Instant,
     ) -> Option<Duration> {
         match self.state {
             OutlierState::Healthy | OutlierState::Probation => {
-                self.abandoned_calls
-                    .get_or_insert_with(|| AbandonedCalls::new(since))
-                    .record_abandoned(kind, waited, now);
+                let calls = self.abandoned_calls.get_or_insert_with(|| AbandonedCalls::new(since));
+                calls.record_abandoned(kind, waited, now);
                 None
             }
             OutlierState::Trial { .. } if self.probe_latency.is_some_and(|took| took < waited) => {
@@ -229,7 +230,7 @@ impl OutlierRecord {
     /// Records that another destination answered a probe call in `took`. If that proves that this destination hangs,
     /// ejects it and returns the ejection's duration.
     pub(super) fn record_probe(&mut self, took: Duration, policy: &OutlierDetection, now: Instant) -> Option<Duration> {
-        self.abandoned_calls.take_if(|silence| silence.is_hang_proven(took))?;
+        self.abandoned_calls.take_if(|calls| calls.is_hang_proven(took))?;
         self.probe_latency = Some(took);
         Some(self.eject(policy, now))
     }
@@ -250,13 +251,14 @@ impl OutlierRecord {
         if matches!(failure, FailureKind::GatewayError | FailureKind::ServerError) {
             self.abandoned_calls = None;
         }
+
         match self.state {
             OutlierState::Ejected { .. } => return None,
             OutlierState::Healthy => {
                 self.failures += 1;
                 self.gateway_errors = if failure == FailureKind::ServerError { 0 } else { self.gateway_errors + 1 };
-                let are_too_many = (1..=self.gateway_errors).contains(&policy.gateway_errors);
-                if self.failures < failure.failure_threshold(policy) && !are_too_many {
+                let has_too_many_gateway_errors = (1..=self.gateway_errors).contains(&policy.gateway_errors);
+                if self.failures < failure.failure_threshold(policy) && !has_too_many_gateway_errors {
                     return None;
                 }
                 if is_exempt {
@@ -267,15 +269,17 @@ impl OutlierRecord {
             }
             OutlierState::Trial { .. } | OutlierState::Probation => {}
         }
+
         self.probe_latency = None;
         self.is_ejected_for_errors = !failure.is_certain();
         Some(self.eject(policy, now))
     }
 
     fn eject(&mut self, policy: &OutlierDetection, now: Instant) -> Duration {
-        let least = self.probe_latency.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
-        let doubled = policy.first.max(least).saturating_mul(1 << self.ejections.min(10));
-        let ejected_for = doubled.min(policy.longest.max(least));
+        let ejection_min = self.probe_latency.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
+        let doubled = policy.first.max(ejection_min).saturating_mul(1 << self.ejections.min(10));
+        let ejected_for = doubled.min(policy.longest.max(ejection_min));
+
         self.abandoned_calls = None;
         self.ejections = self.ejections.saturating_add(1);
         self.failures = 0;

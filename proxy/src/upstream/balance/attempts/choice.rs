@@ -21,7 +21,7 @@ use super::{ATTEMPTS_MAX, AttemptFailure};
 use crate::upstream::balance::hangs::CallKind;
 use crate::upstream::balance::locality::standby::StandbyGate;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
-use crate::upstream::session::{SessionPool, SessionReadiness, SessionTarget};
+use crate::upstream::session::{PendingSession, SessionPool, SessionReadiness, SessionTarget};
 use crate::upstream::stall::{StallSignal, WatchOutcome};
 
 /// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
@@ -63,13 +63,15 @@ impl TriedDestinations {
     /// Returns a copy that makes some destinations eligible again: among the destinations that only failed promptly,
     /// the ones with the fewest failures. `None` if there is no such destination.
     pub(super) fn for_revisit(&self) -> Option<Self> {
-        let prompt_failures = |of: &TriedDestination| {
-            let mut same = self.destinations.iter().filter(|tried| tried.key == of.key);
-            same.try_fold(0, |count, tried| tried.failed_promptly.then_some(count + 1))
-        };
-        let fewest: usize = self.destinations.iter().filter_map(prompt_failures).min()?;
-        let others = self.destinations.iter().filter(|tried| prompt_failures(tried) != Some(fewest));
+        let fewest = self.destinations.iter().filter_map(|tried| self.prompt_failures(&tried.key)).min()?;
+        let others = self.destinations.iter().filter(|tried| self.prompt_failures(&tried.key) != Some(fewest));
         Some(Self { destinations: others.cloned().collect(), ..Self::default() })
+    }
+
+    /// Counts the failures of `key`. `None` if one of them was not prompt.
+    fn prompt_failures(&self, key: &UpstreamKey) -> Option<usize> {
+        let mut failures = self.destinations.iter().filter(|tried| tried.key == *key);
+        failures.try_fold(0, |count, tried| tried.failed_promptly.then_some(count + 1))
     }
 
     /// Whether a destination has failed this request. After [`TRIES_PER_GATEWAY`] attempts at an unresponsive gateway,
@@ -137,35 +139,50 @@ impl Destinations<'_> {
 
 impl OpenDestinations<'_> {
     pub(super) fn pick_first(&self, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
-        let Destinations { balancer, traffic, port, .. } = self.all;
+        let Destinations { traffic, port, .. } = self.all;
         let restricted = self.gate.as_ref().map(|_| self.current_service());
         let service = restricted.as_ref().unwrap_or(self.all.service);
         if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_by_key(service, port, key, now)) {
             return Some(preferred);
         }
-        let kept = match call.affinity {
-            _ if service.portable_affinity.is_some() => {
-                self.pick_portable(service, call, &TriedDestinations::default(), now)
-            }
+
+        let by_affinity = self.pick_by_affinity(service, call, now);
+        let pick = by_affinity.or_else(|| self.pick_from(service, &TriedDestinations::default(), now))?;
+
+        let kind = || CallKind::from_call(port, call.request);
+        if call.is_dry_run || !pick.wants_probe(kind, now) {
+            return Some(pick);
+        }
+        let probe = self.pick_hang_probe(service, &pick, kind(), now);
+        Some(probe.unwrap_or(pick))
+    }
+
+    fn pick_by_affinity(&self, service: &Arc<Service>, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
+        let Destinations { balancer, traffic, port, .. } = self.all;
+        if service.portable_affinity.is_some() {
+            return self.pick_portable(service, call, &TriedDestinations::default(), now);
+        }
+        match call.affinity {
             Some(key) => traffic.pick_for(service, port, key, now),
             None if service.options.has_session_affinity => {
                 traffic.pick_for(service, port, call.client.ok_or(balancer.own_client), now)
             }
             None => None,
-        };
-        let pick = kept.or_else(|| self.pick_from(service, &TriedDestinations::default(), now))?;
-        let kind = || CallKind::from_call(port, call.request);
-        if call.is_dry_run || !pick.wants_probe(kind, now) {
-            return Some(pick);
         }
-        let probe_in =
-            |service: &Arc<Service>| traffic.pick_probe(service, port, kind(), &pick, balancer.random(), now);
-        let probe = probe_in(service).or_else(|| {
-            let gate = self.gate.as_ref()?;
-            let wider = gate.open_for_hang_probe(&self.all.current_service());
-            probe_in(&wider.service).inspect(|probe| gate.report_call(&wider, probe.key()))
-        });
-        Some(probe.unwrap_or(pick))
+    }
+
+    /// Picks the destination that tests whether `suspect` hangs: an open one, or else a standby.
+    fn pick_hang_probe(&self, service: &Arc<Service>, suspect: &Pick, kind: CallKind, now: Instant) -> Option<Pick> {
+        let Destinations { balancer, traffic, port, .. } = self.all;
+        if let Some(probe) = traffic.pick_probe(service, port, kind, suspect, balancer.random(), now) {
+            return Some(probe);
+        }
+
+        let gate = self.gate.as_ref()?;
+        let with_standby = gate.open_for_hang_probe(&self.all.current_service());
+        let probe = traffic.pick_probe(&with_standby.service, port, kind, suspect, balancer.random(), now)?;
+        gate.report_call(&with_standby, probe.key());
+        Some(probe)
     }
 
     /// Picks the destination of the call's key, if it has one and the service uses portable affinity.
@@ -178,7 +195,8 @@ impl OpenDestinations<'_> {
     ) -> Option<Pick> {
         let by_address =
             || service.options.has_session_affinity.then(|| self.all.balancer.portable_client_key(call.client));
-        self.all.traffic.pick_portable(service, self.all.port, call.affinity.or_else(by_address)?, tried, now)
+        let key = call.affinity.or_else(by_address)?;
+        self.all.traffic.pick_portable(service, self.all.port, key, tried, now)
     }
 
     /// Picks the destination of a retry. After an ejection, the call's key leads to the same sidecar through another
@@ -204,22 +222,19 @@ impl OpenDestinations<'_> {
     fn pick_from(&self, service: &Arc<Service>, tried: &TriedDestinations, now: Instant) -> Option<Pick> {
         let Destinations { balancer, traffic, sessions, port, .. } = self.all;
         let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
-        let readiness = pick
-            .key()
-            .is_remote_sidecar()
-            .then(|| sessions.session_readiness(&pick.destination, pick.key(), &service.name));
-        let Some(SessionReadiness::Others(mut open, opening)) = readiness else { return Some(pick) };
+        if !pick.key().is_remote_sidecar() {
+            return Some(pick);
+        }
+
+        let readiness = sessions.session_readiness(&pick.destination, pick.key(), &service.name);
+        let SessionReadiness::Others(mut open, opening) = readiness else { return Some(pick) };
         open.retain(|other| !tried.contains(other));
         let Some(instead) = traffic.pick_open(service, port, &pick, &open, balancer.random(), now) else {
             return Some(pick);
         };
+
         if let Some(opening) = opening {
-            tokio::spawn(async move {
-                match opening.wait_for_error().await {
-                    None => pick.release_trial(Instant::now()),
-                    Some(error) => pick.record_ending(AttemptFailure::from(error).ending, Instant::now()),
-                }
-            });
+            tokio::spawn(record_background_dial(pick, opening));
         }
         Some(instead)
     }
@@ -233,36 +248,11 @@ impl OpenDestinations<'_> {
         stalled: &UpstreamKey,
         since: Instant,
     ) -> Pick {
-        let Destinations { sessions, site, service, .. } = self.all;
-        let wants_next = &Notify::new();
-        let probe = |pick: Pick, shares_path: bool| async move {
-            if !pick.destination.has_session() {
-                return Some(pick);
-            }
-            // Wait for the running dial to the same address: if it accepts no connection, a second dial is useless.
-            if shares_path {
-                sessions.wait_for_path(pick.key(), since).await;
-            }
-            let is_alive = {
-                let callee =
-                    SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
-                // At the stalled address, require a recent response: other sessions may not have noticed yet that the
-                // gateway hangs.
-                let since = (callee.key.address() == stalled.address()).then_some(since);
-                let stall_signal = StallSignal::default();
-                let mut alive = pin!(sessions.is_alive(callee, since, &stall_signal));
-                let first = stall_signal.watch_attempt(alive.as_mut(), None).await;
-                if !matches!(first, WatchOutcome::Ended(true)) && callee.key != stalled {
-                    self.record_stall(callee.key, Instant::now());
-                    wants_next.notify_one();
-                }
-                if let WatchOutcome::Ended(is_alive) = first { is_alive } else { alive.await }
-            };
-            is_alive.then_some(pick)
-        };
+        let wants_next = Notify::new();
         let mut avoided = tried.clone();
         let mut probes = FuturesUnordered::new();
         let mut next = self.pick_by_key(stalled).or_else(|| self.pick_other(tried, since));
+
         loop {
             if let Some(pick) = next.take() {
                 // This destination is already stalled, so probe the next destination at once.
@@ -271,15 +261,59 @@ impl OpenDestinations<'_> {
                 }
                 let shares_path = avoided.racing.iter().any(|(key, _)| key.path() == pick.key().path());
                 avoided.racing.push((pick.key().clone(), pick.proximity));
-                probes.push(probe(pick, shares_path));
+                probes.push(self.probe(pick, shares_path, stalled, since, &wants_next));
             }
+
             tokio::select! {
                 biased;
                 Some(probed) = probes.next() => if let Some(pick) = probed { return pick },
-                () = wants_next.notified(), if avoided.racing.len() < ATTEMPTS_MAX as usize => next = self.pick_other(&avoided, since),
+                () = wants_next.notified(), if avoided.racing.len() < ATTEMPTS_MAX as usize => {
+                    next = self.pick_other(&avoided, since);
+                }
                 else => return pending().await,
             }
         }
+    }
+
+    /// Returns `pick` once its session responds, or `None` if none opens. Notifies `wants_next` if the probe of another
+    /// destination than `stalled` fails or stalls. `shares_path` says that an earlier probe goes to the same address.
+    async fn probe(
+        &self,
+        pick: Pick,
+        shares_path: bool,
+        stalled: &UpstreamKey,
+        since: Instant,
+        wants_next: &Notify,
+    ) -> Option<Pick> {
+        let Destinations { sessions, site, service, .. } = self.all;
+        if !pick.destination.has_session() {
+            return Some(pick);
+        }
+        // Wait for the running dial to the same address: if it accepts no connection, a second dial is useless.
+        if shares_path {
+            sessions.wait_for_path(pick.key(), since).await;
+        }
+
+        let is_alive = {
+            let callee =
+                SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
+            // At the stalled address, require a recent response: other sessions may not have noticed yet that the
+            // gateway hangs.
+            let answer_after = (callee.key.address() == stalled.address()).then_some(since);
+            let stall_signal = StallSignal::default();
+            let mut alive = pin!(sessions.is_alive(callee, answer_after, &stall_signal));
+
+            let first = stall_signal.watch_attempt(alive.as_mut(), None).await;
+            if !matches!(first, WatchOutcome::Ended(true)) && callee.key != stalled {
+                self.record_stall(callee.key, Instant::now());
+                wants_next.notify_one();
+            }
+            match first {
+                WatchOutcome::Ended(is_alive) => is_alive,
+                WatchOutcome::Changed(_) => alive.await,
+            }
+        };
+        is_alive.then_some(pick)
     }
 
     /// Picks a destination that is not in `avoided`. Probed addresses that have not responded after `since` are the
@@ -288,11 +322,23 @@ impl OpenDestinations<'_> {
         let Destinations { balancer, traffic, sessions, port, .. } = self.all;
         let service = self.current_service();
         let mut elsewhere = avoided.clone();
-        let silent = avoided.racing.iter().filter(|(key, _)| !sessions.has_answered_since(key, since));
-        elsewhere.unresponsive.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
+        for (key, _) in &avoided.racing {
+            if !sessions.has_answered_since(key, since) {
+                elsewhere.unresponsive.extend(std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY));
+            }
+        }
+
         [&elsewhere, avoided].into_iter().find_map(|avoided| {
             let pick = traffic.pick(&service, port, avoided, balancer.random(), Instant::now())?;
             (!avoided.contains(pick.key())).then_some(pick)
         })
+    }
+}
+
+/// Records the end of a dial to the destination of `pick`, whose request has gone elsewhere.
+async fn record_background_dial(pick: Pick, opening: PendingSession) {
+    match opening.wait_for_error().await {
+        None => pick.release_trial(Instant::now()),
+        Some(error) => pick.record_ending(AttemptFailure::from(error).ending, Instant::now()),
     }
 }

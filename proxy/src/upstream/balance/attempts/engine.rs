@@ -172,28 +172,29 @@ impl<'a> Engine<'a> {
             AttemptEvent::SessionOver { .. } => AttemptCommand::EndAttempt,
             AttemptEvent::Failed(failure) => {
                 let command = self.after_failure(&failure, &mut inputs);
-                self.failure = self.failure.take().filter(|first| first.delivery.may_be_delivered()).or(Some(failure));
+                if !self.failure.as_ref().is_some_and(|first| first.delivery.may_be_delivered()) {
+                    self.failure = Some(failure);
+                }
                 command
             }
             AttemptEvent::RetriableResponse => {
                 self.failure = None;
                 self.retry_delivered(&mut inputs)
             }
-            AttemptEvent::AllTried { has_prompt_failure: true } if self.is_retry_charged => {
-                AttemptCommand::Revisit(None)
-            }
-            AttemptEvent::AllTried { .. } if let Some(hold) = self.hold(&inputs) => hold,
-            AttemptEvent::AllTried { has_prompt_failure: false } => AttemptCommand::Fail,
-            AttemptEvent::AllTried { .. } => self
-                .backoff(self.attempts - 1, RetryCost::SpareRetry, &mut inputs)
-                .map_or(AttemptCommand::Fail, |at| AttemptCommand::Revisit(Some(at))),
+            AttemptEvent::AllTried { has_prompt_failure } => self.after_all_tried(has_prompt_failure, &mut inputs),
             AttemptEvent::Stalled { severe_at, is_sent, has_alternative } => {
-                self.handle_stall(severe_at, is_sent, has_alternative, &mut inputs)
+                self.after_stall(severe_at, is_sent, has_alternative, &mut inputs)
             }
         };
+        self.count(command);
+        command
+    }
+
+    /// Counts `command` against the limits of the call.
+    fn count(&mut self, command: AttemptCommand) {
         match command {
             AttemptCommand::Send(backoff) => {
-                self.attempts = self.attempts + 1;
+                self.attempts += 1;
                 self.is_retry_charged = backoff.is_some();
             }
             AttemptCommand::Switch | AttemptCommand::Hedge => self.attempts += 1,
@@ -211,7 +212,6 @@ impl<'a> Engine<'a> {
             | AttemptCommand::FindAlternative
             | AttemptCommand::Wait(_) => {}
         }
-        command
     }
 
     /// Returns how often a delivered request may be sent again: once, unless the route says otherwise. A request that
@@ -230,27 +230,53 @@ impl<'a> Engine<'a> {
     /// attempts reach no application.
     fn hold(&self, inputs: &EngineInputs<'_>) -> Option<AttemptCommand> {
         let until = inputs.now + HOLD_PAUSE;
-        let has_time = until < self.holds_until? && self.rules.deadline.is_none_or(|deadline| until < deadline);
+        let has_time = until < self.holds_until? && self.is_before_deadline(until);
         (has_time && inputs.payload != Payload::NotReplayable).then_some(AttemptCommand::Hold(until))
     }
 
-    fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
+    fn is_before_deadline(&self, time: Instant) -> bool {
+        self.rules.deadline.is_none_or(|deadline| time < deadline)
+    }
+
+    /// Whether a request may be sent again although it may have reached an application.
+    fn may_redeliver(&self, failure: &AttemptFailure) -> bool {
         let AttemptPolicy { safety, retry, .. } = self.rules;
+        if safety.may_repeat(failure.delivery) {
+            return true;
+        }
         // A route that configures `retry` accepts the risk that the first attempt may still arrive.
-        let is_wanted =
-            |retry: &Retry| safety == RetrySafety::Idempotent || retry.codes.contains(&failure.status.as_u16());
+        retry.is_some_and(|retry| safety == RetrySafety::Idempotent || retry.codes.contains(&failure.status.as_u16()))
+    }
+
+    fn after_all_tried(&self, has_prompt_failure: bool, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
+        if has_prompt_failure && self.is_retry_charged {
+            return AttemptCommand::Revisit(None);
+        }
+        if let Some(hold) = self.hold(inputs) {
+            return hold;
+        }
+        if !has_prompt_failure {
+            return AttemptCommand::Fail;
+        }
+
+        match self.backoff(self.attempts - 1, RetryCost::SpareRetry, inputs) {
+            Some(until) => AttemptCommand::Revisit(Some(until)),
+            None => AttemptCommand::Fail,
+        }
+    }
+
+    fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
         // A busy site is up, so its standby stays closed, and waiting calls would add to its load.
         if failure.delivery == Delivery::NoCapacity {
             self.holds_until = None;
         }
+
         match failure.delivery {
             Delivery::NotDelivered | Delivery::NoCapacity if self.may_attempt_again(inputs) => {
                 AttemptCommand::Send(None)
             }
             Delivery::NotDelivered | Delivery::TimedOut => self.hold(inputs).unwrap_or(AttemptCommand::Fail),
-            seen @ (Delivery::Ended | Delivery::Unknown) if safety.may_repeat(seen) || retry.is_some_and(is_wanted) => {
-                self.retry_delivered(inputs)
-            }
+            Delivery::Ended | Delivery::Unknown if self.may_redeliver(failure) => self.retry_delivered(inputs),
             _ => AttemptCommand::Fail,
         }
     }
@@ -260,11 +286,14 @@ impl<'a> Engine<'a> {
         if !self.may_attempt_again(inputs) || self.redeliveries > self.redeliveries_max() {
             return AttemptCommand::Fail;
         }
-        self.backoff(self.attempts, RetryCost::Retry, inputs)
-            .map_or(AttemptCommand::Fail, |at| AttemptCommand::Send(Some(at)))
+
+        match self.backoff(self.attempts, RetryCost::Retry, inputs) {
+            Some(until) => AttemptCommand::Send(Some(until)),
+            None => AttemptCommand::Fail,
+        }
     }
 
-    fn handle_stall(
+    fn after_stall(
         &mut self,
         severe_at: Instant,
         is_sent: bool,
@@ -274,37 +303,47 @@ impl<'a> Engine<'a> {
         let is_free = !is_sent || self.rules.safety == RetrySafety::Connection;
         let may_hedge =
             self.rules.safety.may_repeat(Delivery::Unknown) && self.redeliveries == 0 && self.redeliveries_max() > 0;
+        if !self.may_attempt_again(inputs) || !(is_free || may_hedge) {
+            return AttemptCommand::Wait(None);
+        }
+
         // A new attempt takes a streamed body away from the running attempt, so wait until the stall is severe.
-        let not_before = match inputs.payload {
-            Payload::Streamed(sent) if !is_free => {
-                severe_at + UPLOAD_TIME_PER_BYTE * u32::try_from(sent).unwrap_or(u32::MAX)
-            }
-            _ => inputs.now,
-        };
-        match () {
-            () if !self.may_attempt_again(inputs) || !(is_free || may_hedge) => AttemptCommand::Wait(None),
-            () if inputs.now < not_before => AttemptCommand::Wait(Some(not_before)),
-            () if !has_alternative => AttemptCommand::FindAlternative,
-            () if is_free => AttemptCommand::Switch,
-            () if !(inputs.try_charge)(RetryCost::Retry) => {
-                AttemptCommand::Wait(Some(inputs.now + HEDGE_RECHECK_DELAY))
-            }
-            () => {
-                self.redeliveries += 1;
-                if inputs.payload == Payload::Whole { AttemptCommand::Hedge } else { AttemptCommand::Switch }
+        if !is_free && let Payload::Streamed(sent) = inputs.payload {
+            let not_before = severe_at + UPLOAD_TIME_PER_BYTE * u32::try_from(sent).unwrap_or(u32::MAX);
+            if inputs.now < not_before {
+                return AttemptCommand::Wait(Some(not_before));
             }
         }
+
+        if !has_alternative {
+            return AttemptCommand::FindAlternative;
+        }
+        if is_free {
+            return AttemptCommand::Switch;
+        }
+        if !(inputs.try_charge)(RetryCost::Retry) {
+            return AttemptCommand::Wait(Some(inputs.now + HEDGE_RECHECK_DELAY));
+        }
+
+        self.redeliveries += 1;
+        if inputs.payload == Payload::Whole { AttemptCommand::Hedge } else { AttemptCommand::Switch }
     }
 
     /// Charges `cost` for a retry after `failed` attempts, and returns the end of its backoff; `None` if the deadline
     /// or the budget forbids it. The backoff is exponential with full jitter, so that requests that failed together do
     /// not retry together.
     fn backoff(&self, failed: u32, cost: RetryCost, inputs: &mut EngineInputs<'_>) -> Option<Instant> {
-        let AttemptPolicy { retry, budget, deadline, .. } = self.rules;
+        let AttemptPolicy { retry, budget, .. } = self.rules;
         let longest = budget.pause.saturating_mul(1 << failed.saturating_sub(1)).min(budget.pause_max);
-        let pause = longest.mul_f64((inputs.random & 0xFFFF) as f64 / 65_536.0);
-        let until = inputs.now + pause.max(retry.map_or(Duration::ZERO, |retry| retry.pause));
-        (deadline.is_none_or(|deadline| until < deadline) && (inputs.try_charge)(cost)).then_some(until)
+        let jittered = longest.mul_f64((inputs.random & 0xFFFF) as f64 / 65_536.0);
+        let shortest = retry.map_or(Duration::ZERO, |retry| retry.pause);
+        let until = inputs.now + jittered.max(shortest);
+
+        if !self.is_before_deadline(until) {
+            return None;
+        }
+        let is_charged = (inputs.try_charge)(cost);
+        is_charged.then_some(until)
     }
 }
 

@@ -45,11 +45,9 @@ pub(crate) struct AttemptFailure {
 
 impl AttemptFailure {
     pub(crate) fn not_delivered(cause: Cause, reason: impl ToString) -> Self {
-        let delivery = Delivery::NotDelivered;
-        let status = StatusCode::SERVICE_UNAVAILABLE;
         Self {
-            delivery,
-            status,
+            delivery: Delivery::NotDelivered,
+            status: StatusCode::SERVICE_UNAVAILABLE,
             ending: AttemptOutcome::Unreachable,
             reason: reason.to_string(),
             cause,
@@ -74,9 +72,12 @@ impl AttemptFailure {
     }
 
     pub(crate) fn no_response(delivery: Delivery, reason: impl ToString) -> Self {
-        let status = StatusCode::BAD_GATEWAY;
-        let ending = AttemptOutcome::ConnectionBroken;
-        Self { delivery, status, ending, ..Self::not_delivered(Cause::Instance, reason) }
+        Self {
+            delivery,
+            status: StatusCode::BAD_GATEWAY,
+            ending: AttemptOutcome::ConnectionBroken,
+            ..Self::not_delivered(Cause::Instance, reason)
+        }
     }
 }
 

@@ -38,8 +38,8 @@ impl<'a> OpenDestinations<'a> {
 
     /// Waits while the gateway asks the clusters that would be skipped on old reports. Returns false at `deadline`.
     pub(super) async fn wait_for_reports(&self, deadline: Option<Instant>) -> bool {
-        while self.gate.as_ref().zip(self.open_clusters()).is_some_and(|(gate, open)| gate.ask_skipped_clusters(&open))
-        {
+        let Some(gate) = &self.gate else { return true };
+        while gate.ask_skipped_clusters(&gate.open_clusters(&self.all.current_service())) {
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return false;
             }
@@ -67,7 +67,8 @@ impl<'a> OpenDestinations<'a> {
     }
 
     pub(super) fn report_call(&self, key: &UpstreamKey) {
-        if let Some((gate, open)) = self.gate.as_ref().zip(self.open_clusters()) {
+        if let Some(gate) = &self.gate {
+            let open = gate.open_clusters(&self.all.current_service());
             gate.report_call(&open, key);
         }
     }
@@ -88,6 +89,7 @@ impl<'a> OpenDestinations<'a> {
         if matches!(failure.delivery, Delivery::NoCapacity | Delivery::Ended) {
             return;
         }
+
         let is_refusal = failure.delivery == Delivery::NotDelivered
             && (failure.cause != Cause::Connection || !pick.destination.has_session());
         let since = if is_refusal { pick.waiting_since() } else { Instant::now() };

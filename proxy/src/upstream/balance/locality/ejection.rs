@@ -37,7 +37,7 @@ impl PortBalancer {
     /// Whether one more ejection would exceed [`EjectionLimit::Share`].
     pub(super) fn is_at_ejection_limit(&self, policy: &OutlierDetection, now: Instant) -> bool {
         let targets = self.targets.lock();
-        let all = || targets.values().filter(|target| !target.leads_to_others());
+        let all = || targets.values().filter(|target| !target.is_gateway());
         let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
         // Count only the usable targets that a load-balancing plan still references. Ejected targets are never in a
         // plan, so all of them are counted.

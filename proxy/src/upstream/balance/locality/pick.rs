@@ -126,6 +126,7 @@ impl Pick {
     pub(crate) fn record_response_start(&mut self, now: Instant) {
         self.record_alive_with_latency(OutlierRecord::record_response_start, now);
         self.eject_suspect_if_hung(now);
+
         self.header_latency_secs = self.is_timed.then(|| self.time_waited(now).as_secs_f32());
         self.is_timed = false;
         self.suspect = None;
@@ -145,10 +146,9 @@ impl Pick {
     /// Records that a TCP connection is open. A success is recorded later, when the server sends its first bytes.
     pub(crate) fn record_opened(&mut self, now: Instant) {
         let has_failed = self.target().error_permille(now) > 0;
-        self.record_alive_with_latency(
-            if has_failed { OutlierRecord::record_opened_after_failure } else { OutlierRecord::record_opened },
-            now,
-        );
+        let change = if has_failed { OutlierRecord::record_opened_after_failure } else { OutlierRecord::record_opened };
+        self.record_alive_with_latency(change, now);
+
         self.is_timed = false;
         self.waiting_since = now;
     }
@@ -169,16 +169,19 @@ impl Pick {
     }
 
     fn record_alive(&self, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
-        let gateway = self
-            .gateway
-            .iter()
-            .map(|gateway| (gateway, OutlierRecord::record_success as fn(&mut OutlierRecord) -> bool));
-        for (target, change) in gateway.chain([(self.target(), change)]) {
-            if target.is_marked() && target.update_record(change) {
-                target.begin_slow_start(now);
-                self.traffic.generation.fetch_add(1, Ordering::AcqRel);
-                tracing::info!(service = %self.traffic.service, destination = ?target.key, "ejected upstream answers again");
-            }
+        if let Some(gateway) = &self.gateway {
+            self.readmit_if(gateway, OutlierRecord::record_success, now);
+        }
+        self.readmit_if(self.target(), change, now);
+    }
+
+    /// Applies `change` to the target's outlier record. If it returns true, begins a slow start, invalidates the plans,
+    /// and logs the readmission.
+    fn readmit_if(&self, target: &UpstreamState, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
+        if target.has_failures() && target.update_record(change) {
+            target.begin_slow_start(now);
+            self.traffic.generation.fetch_add(1, Ordering::AcqRel);
+            tracing::info!(service = %self.traffic.service, destination = ?target.key, "ejected upstream answers again");
         }
     }
 
@@ -213,7 +216,9 @@ impl Pick {
     }
 
     fn record_in_comparison(&self, since: Instant, outcome: CallOutcome, now: Instant) {
-        if let Some((group, kind)) = self.group.as_ref().zip(self.kind) {
+        if let Some(group) = &self.group
+            && let Some(kind) = self.kind
+        {
             group.comparison.record(&group.name, kind.number(), since, outcome, now);
         }
     }
@@ -221,14 +226,12 @@ impl Pick {
     /// Records the outcome of an attempt. `since` is when the client began to wait, which excludes a TCP client's
     /// earlier idle time.
     pub(crate) fn record_ending_since(&self, since: Instant, ending: AttemptOutcome, now: Instant) {
-        if self.kind.is_some() {
-            let waited = (now - since).as_secs_f64();
-            let took = self.header_latency_secs.map(f64::from).or(self.is_timed.then_some(waited));
-            let is_stream = took.is_some_and(|took| waited - took > STREAM_SECS_MIN);
-            let outcome =
-                if is_stream { Some(CallOutcome::Answered(None)) } else { ending.comparison_outcome(took, waited) };
-            outcome.into_iter().for_each(|outcome| self.record_in_comparison(since, outcome, now));
+        if self.kind.is_some()
+            && let Some(outcome) = self.comparison_outcome(since, ending, now)
+        {
+            self.record_in_comparison(since, outcome, now);
         }
+
         match ending.health_outcome() {
             HealthOutcome::Healthy => self.record_success(now),
             // Ignore the latency: a refusal is fast even for calls that would otherwise wait.
@@ -237,17 +240,28 @@ impl Pick {
                 self.target().record_served(false, now);
             }
             HealthOutcome::Failed(failure) => self.record_failure(failure, now),
-            HealthOutcome::Unanswered(kind) => {
-                let target = self.target();
-                let waited = self.time_waited(now);
-                let since = now.checked_sub(waited.min(target.time_since_response(now))).unwrap_or(now);
-                let policy = &self.policy.outliers;
-                self.update_outlier_record(target, &"it hangs", |record| {
-                    record.record_abandoned((kind, waited), since, policy, now)
-                });
-            }
+            HealthOutcome::Unanswered(kind) => self.record_abandoned(kind, now),
             HealthOutcome::Unknown => {}
         }
+    }
+
+    /// Returns the sample for the comparison of clusters. A stream counts as answered, however it ends.
+    fn comparison_outcome(&self, since: Instant, ending: AttemptOutcome, now: Instant) -> Option<CallOutcome> {
+        let waited = (now - since).as_secs_f64();
+        let took = self.header_latency_secs.map(f64::from).or(self.is_timed.then_some(waited));
+        let is_stream = took.is_some_and(|took| waited - took > STREAM_SECS_MIN);
+        if is_stream { Some(CallOutcome::Answered(None)) } else { ending.comparison_outcome(took, waited) }
+    }
+
+    fn record_abandoned(&self, kind: CallKind, now: Instant) {
+        let target = self.target();
+        let waited = self.time_waited(now);
+        let silent_for = waited.min(target.time_since_response(now));
+        let silent_since = now.checked_sub(silent_for).unwrap_or(now);
+
+        self.update_outlier_record(target, &"it hangs", |record| {
+            record.record_abandoned(kind, waited, silent_since, &self.policy.outliers, now)
+        });
     }
 
     /// Returns the upstream to which a failure is attributed: the gateway for an address-level failure, otherwise the
@@ -273,18 +287,23 @@ impl Pick {
             self.target().record_served(false, now);
             self.record_standby_evidence(failure, now);
         }
-        let spare = !failure.is_certain()
-            && match self.ejection_limit {
-                EjectionLimit::WithinCluster => !self.group.as_ref().is_some_and(|group| group.has_room_for_ejection()),
-                EjectionLimit::OnlyDead => !self.target().is_failing_all_calls(
-                    if failure == FailureKind::Reset { DEAD_RESET_THRESHOLD } else { DEAD_ERROR_THRESHOLD },
-                    now,
-                ),
-                EjectionLimit::Share => self.traffic.is_at_ejection_limit(policy, now),
-            };
+
+        let is_exempt = !failure.is_certain() && !self.may_eject_for(failure, now);
         self.update_outlier_record(self.blamed_target(failure), &failure, |record| {
-            record.record_failure(failure, policy, spare, now)
+            record.record_failure(failure, policy, is_exempt, now)
         });
+    }
+
+    /// Whether the service's [`EjectionLimit`] allows an ejection for an error or a reset.
+    fn may_eject_for(&self, failure: FailureKind, now: Instant) -> bool {
+        match self.ejection_limit {
+            EjectionLimit::WithinCluster => self.group.as_ref().is_some_and(|group| group.has_room_for_ejection()),
+            EjectionLimit::OnlyDead => {
+                let threshold = if failure == FailureKind::Reset { DEAD_RESET_THRESHOLD } else { DEAD_ERROR_THRESHOLD };
+                self.target().is_failing_all_calls(threshold, now)
+            }
+            EjectionLimit::Share => !self.traffic.is_at_ejection_limit(&self.policy.outliers, now),
+        }
     }
 
     /// Records whether the failure shows that new calls fail. The break of a stream does not.
@@ -294,6 +313,7 @@ impl Pick {
         if is_reset && self.has_response && self.time_waited(now).as_secs_f64() > STREAM_SECS_MIN {
             return target.record_long_stream(self.waiting_since);
         }
+
         let was_proven = target.fails_new_calls();
         target.record_error(!is_reset, self.waiting_since, now);
         // The decision for a standby is cached, and a failure during an ejection does not renew it otherwise.

@@ -62,6 +62,12 @@ pub(super) struct GateState {
     decisions: BTreeMap<Option<Extent>, CachedDecision>,
 }
 
+impl GateState {
+    fn new(now: Instant) -> Self {
+        Self { calling_since: now, last_call_at: now, outages: BTreeMap::new(), decisions: BTreeMap::new() }
+    }
+}
+
 /// The handle through which a call learns which clusters are open, and reports its attempts.
 #[derive(Clone)]
 pub(in crate::upstream::balance) struct StandbyGate {
@@ -84,13 +90,7 @@ impl StandbyGate {
         let now = Instant::now();
         let mut gates = traffic.gates.lock();
         gates.retain(|port, _| service.port(*port).is_some());
-        let new = || GateState {
-            calling_since: now,
-            last_call_at: now,
-            outages: BTreeMap::new(),
-            decisions: BTreeMap::new(),
-        };
-        let shared = gates.entry(port).or_insert_with(|| Arc::new(Mutex::new(new())));
+        let shared = gates.entry(port).or_insert_with(|| Arc::new(Mutex::new(GateState::new(now))));
 
         let mut state = shared.lock();
         if now - state.last_call_at > WATCHED_AFTER_CALL {
@@ -157,11 +157,14 @@ impl StandbyGate {
     fn failing_instances(&self, service: &Service, now: Instant) -> BTreeSet<UpstreamKey> {
         // One error ejects an instance that is on trial after a lost connection, which is too little for a standby.
         let is_stated = service.traffic_policy(self.port).outliers.is_stated;
-        let is_failing = |target: &&Arc<UpstreamState>| {
+        let mut failing = BTreeSet::new();
+        for target in self.traffic.targets.lock().values() {
             let has_enough_errors = is_stated || target.is_failing_all_calls(DEAD_RESET_THRESHOLD, now);
-            target.is_out_for_its_answers(has_enough_errors && target.fails_new_calls(), now)
-        };
-        self.traffic.targets.lock().values().filter(is_failing).map(|target| target.key.instance()).collect()
+            if target.is_out_for_its_answers(has_enough_errors && target.fails_new_calls(), now) {
+                failing.insert(target.key.instance());
+            }
+        }
+        failing
     }
 
     /// Asks the gateway for current reports of the clusters that are skipped on old ones. Returns whether calls should
@@ -211,6 +214,7 @@ impl StandbyGate {
             }
             outage.record_unanswered(attempt.since)
         });
+
         if is_first {
             let probes = OutageProbes {
                 gate: self.clone(),
@@ -247,11 +251,14 @@ impl StandbyGate {
                 tracing::info!(%service, cluster = name, "a failed cluster may get calls again");
                 self.readmit(cluster.as_ref());
                 if reason_before == Some(SkipReason::Unreachable) {
-                    state.outages.values_mut().for_each(|other| other.restart_delay(Instant::now()));
+                    for other in state.outages.values_mut() {
+                        other.restart_delay(Instant::now());
+                    }
                 }
             }
             self.traffic.generation.fetch_add(1, Ordering::AcqRel);
         }
+
         if outage != ClusterOutage::default() {
             state.outages.insert(cluster.clone(), outage);
         }

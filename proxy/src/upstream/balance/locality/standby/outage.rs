@@ -75,7 +75,8 @@ impl ClusterOutage {
 
     /// Whether the record is outdated after a pause of the calls.
     pub(super) fn has_expired(&self, pause: Duration) -> bool {
-        pause > if self.refusals.is_empty() { PROBING_AFTER_CALL } else { REFUSALS_AFTER_CALL }
+        let lifetime = if self.refusals.is_empty() { PROBING_AFTER_CALL } else { REFUSALS_AFTER_CALL };
+        pause > lifetime
     }
 
     /// Records an attempt that has had no answer since `since`. Returns whether probes must begin.

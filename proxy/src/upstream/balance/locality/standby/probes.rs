@@ -49,8 +49,11 @@ impl OutageProbes {
     pub(super) async fn run(mut self) {
         // The answer to another call ends most suspected outages sooner.
         sleep(SUSPECTED_ROUND).await;
+
         let mut widths = FIRST_ROUND_WIDTHS.into_iter();
-        let mut redial_at = Some(self.since + standby_delay(&self.service, Duration::ZERO).saturating_sub(REDIAL_LEAD));
+        let stated_delay = standby_delay(&self.service, Duration::ZERO);
+        let mut redial_at = Some(self.since + stated_delay.saturating_sub(REDIAL_LEAD));
+
         while self.run_round(widths.next().unwrap_or(ROUND_WIDTH_MAX)).await.is_some() {
             if redial_at.take_if(|at| *at <= Instant::now()).is_some() {
                 self.redial_load_balancers();
