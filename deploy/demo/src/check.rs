@@ -80,7 +80,8 @@ impl CheckContext<'_> {
         let status = Admin::from_cluster(self.east_cluster()).status().await?;
         let leader = status.registry.leader.and_then(|member| member.cluster).context("nobody leads the registry")?;
         let counts = status.clusters;
-        let (clusters, voters) = (counts.up + counts.down + counts.unknown, status.registry.voters.len());
+        let clusters = counts.up + counts.down + counts.unknown;
+        let voters = status.registry.voters.len();
         Ok(format!("every gateway lists {clusters} clusters and {voters} voters, {leader} leads"))
     }
 

@@ -75,8 +75,10 @@ mod tests {
     #[test]
     fn a_second_demo_is_told_what_it_shares_with_the_first() {
         // Blocks that neither the demo nor any other test uses.
-        let (block, next) = (244, 247);
-        let (one, other) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let block = 244;
+        let next = 247;
+        let one = tempfile::tempdir().expect("a directory");
+        let other = tempfile::tempdir().expect("a directory");
         let refused = |dir: &tempfile::TempDir, block| {
             DemoLock::take(&Layout::new(dir.path(), block)).expect_err("taken").to_string()
         };

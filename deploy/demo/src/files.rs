@@ -66,7 +66,8 @@ pub(super) fn render_manifests(workload: &DemoWorkload) -> String {
 }
 
 fn sidecar_config(cluster: &DemoCluster, workload: &DemoWorkload) -> String {
-    let (name, version) = (workload.service.name, workload.version);
+    let name = workload.service.name;
+    let version = workload.version;
     format!(
         "token_file: {}.token\ngateways: [\"{}\"]\nworkload_address: {}\nmetrics: {}\ndrain_seconds: 2\n\
          about: {name}-{version}/{name}/{version}\n",
@@ -84,7 +85,8 @@ fn check_addresses(cluster: &DemoCluster) -> anyhow::Result<()> {
     }
     let before = GatewayConfig::load(&file)
         .with_context(|| format!("the demo that was here before; remove {} to start afresh", file.display()))?;
-    let (then, now) = (before.listen.east_west, cluster.config.listen.east_west);
+    let then = before.listen.east_west;
+    let now = cluster.config.listen.east_west;
     if then != now {
         bail!(
             "the demo in {} had its gateway of {} at {then}, not at {now}: give the --address-block that it had, or another --state-dir",

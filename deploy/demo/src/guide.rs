@@ -10,7 +10,8 @@ use super::programs::Executables;
 
 /// Returns the guide that is printed once the demo is ready.
 pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, startup_time: Duration) -> String {
-    let (east, west) = (layout.founder(), layout.cluster("us-west"));
+    let east = layout.founder();
+    let west = layout.cluster("us-west");
     let host = |service: &str| service_name(service).host();
     let dns = east.config.listen.dns;
     let dig = |service: &str| format!("dig +short @{} -p {} {}", dns.ip(), dns.port(), host(service));
@@ -56,7 +57,8 @@ fn names(layout: &Layout) -> String {
 }
 
 fn failure_experiments(layout: &Layout, fleet: &Fleet, programs: &Executables) -> Vec<String> {
-    let (east, west) = (layout.founder(), layout.cluster("us-west"));
+    let east = layout.founder();
+    let west = layout.cluster("us-west");
     let reviews = east.workload("reviews");
     let started =
         [programs.app_command(east, reviews), programs.sidecar_command(east, reviews), programs.gateway_command(west)];

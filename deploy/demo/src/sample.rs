@@ -119,7 +119,8 @@ async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (service, cluster) = (args.service.clone(), args.cluster.clone());
+    let service = args.service.clone();
+    let cluster = args.cluster.clone();
     let app = SampleApp::bind(args).await?;
     tracing::info!(%service, %cluster, address = %app.local_addr()?, "serving");
     let shutdown = CancellationToken::new();

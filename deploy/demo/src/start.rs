@@ -135,7 +135,9 @@ pub(super) async fn is_complete(layout: &Layout) -> anyhow::Result<()> {
     let names: Vec<&ClusterName> = layout.clusters.iter().map(|cluster| &cluster.config.cluster).collect();
     try_join_all(layout.clusters.iter().map(async |cluster| {
         let admin = Admin::from_cluster(cluster);
-        let (status, clusters, services) = (admin.status().await?, admin.clusters().await?, admin.services().await?);
+        let status = admin.status().await?;
+        let clusters = admin.clusters().await?;
+        let services = admin.services().await?;
         let voters = status.registry.voters.len();
         ensure!(voters >= names.len(), "{} sees {voters} voters", cluster.name);
         ensure!(status.registry.stale_since.is_none(), "{} sees no quorum", cluster.name);

@@ -47,7 +47,8 @@ pub(super) fn ensure_whole(answer: &Value) -> anyhow::Result<()> {
             bail!("{service} could not call {name}: {error}");
         }
         let cluster = text(answer, "/cluster")?;
-        let (caller, expected) = (text(called, "/caller")?, format!("/ns/shop/sa/{service}"));
+        let caller = text(called, "/caller")?;
+        let expected = format!("/ns/shop/sa/{service}");
         ensure!(
             caller.ends_with(&expected) && caller.contains(&cluster),
             "{name} was called by {caller}, not {service}"

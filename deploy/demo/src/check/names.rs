@@ -13,7 +13,8 @@ pub(super) async fn resolve(check: CheckContext<'_>) -> anyhow::Result<String> {
     let host = |service: &str| service_name(service).host();
     let mut addresses = Vec::new();
     for cluster in &check.layout.clusters {
-        let (server, range) = (cluster.config.listen.dns, cluster.config.vip_range);
+        let server = cluster.config.listen.dns;
+        let range = cluster.config.vip_range;
         for service in ["reviews", "details", "greeter"] {
             let address = dns::address(server, &host(service)).await?;
             ensure!(

@@ -21,7 +21,8 @@ pub(super) async fn serve(mut listener: TcpListener, greeting: String, shutdown:
     let connections = TaskTracker::new();
     accept_each(&mut listener, &shutdown, async |stream, _| {
         let slot = slots.clone().acquire_owned().await;
-        let (greeting, shutdown) = (greeting.clone(), shutdown.clone());
+        let greeting = greeting.clone();
+        let shutdown = shutdown.clone();
         connections.spawn(async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}

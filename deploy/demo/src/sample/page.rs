@@ -41,7 +41,9 @@ fn service(name: &str, story: &Value, depth: usize, page: &mut String) {
         return;
     }
     let caller = story.get("caller").and_then(Value::as_str).map_or_else(|| "nobody known".to_owned(), escape);
-    let (service_name, version, cluster) = (text("service"), text("version"), text("cluster"));
+    let service_name = text("service");
+    let version = text("version");
+    let cluster = text("cluster");
     let _ = write!(page, "<li><b>{service_name}</b> {version} in <b>{cluster}</b> <small>called by {caller}</small>");
     if let Some(calls) = story.get("calls").and_then(Value::as_object).filter(|_| depth < DEPTH_MAX) {
         page.push_str("<ul>");

@@ -32,7 +32,8 @@ pub(super) async fn serve(mut listener: TcpListener, args: Arc<Args>, shutdown: 
     let connections = TaskTracker::new();
     accept_each(&mut listener, &shutdown, async |stream, _| {
         let slot = slots.clone().acquire_owned().await;
-        let (args, shutdown) = (args.clone(), shutdown.clone());
+        let args = args.clone();
+        let shutdown = shutdown.clone();
         connections.spawn(async move {
             if let Err(error) = connection(stream, args, shutdown).await {
                 tracing::debug!(%error, "a connection broke");

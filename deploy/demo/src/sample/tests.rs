@@ -28,7 +28,8 @@ impl Running {
             calls,
         };
         let app = SampleApp::bind(args).await.expect("port 0 is free");
-        let (http, echo) = (app.local_addr().expect("bound"), app.echo_addr().expect("bound"));
+        let http = app.local_addr().expect("bound");
+        let echo = app.echo_addr().expect("bound");
         let stop = CancellationToken::new();
         Self { http, echo, task: tokio::spawn(app.serve(stop.clone())), stop }
     }
