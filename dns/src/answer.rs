@@ -245,7 +245,9 @@ fn answer_instance(
 }
 
 pub(crate) fn instance_host(service: &Service, cluster: &ClusterName, instance: &NamedInstance) -> String {
-    let (hostname, cluster, service) = (instance.hostname.clone(), cluster.clone(), service.name.clone());
+    let hostname = instance.hostname.clone();
+    let cluster = cluster.clone();
+    let service = service.name.clone();
     InstanceName { hostname, cluster, service }.host()
 }
 

@@ -136,10 +136,11 @@ mod tests {
     use super::*;
 
     async fn receive_and_answer(local: &str) {
-        let (server, client) =
-            (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));
+        let server = UdpSocket::bind(local).await.expect("a port");
+        let client = UdpSocket::bind(local).await.expect("a port");
         client.connect(server.local_addr().expect("bound")).await.expect("an address");
-        let (mut incoming, mut outgoing) = (ReceiveBatch::of(&server), SendBatch::default());
+        let mut incoming = ReceiveBatch::of(&server);
+        let mut outgoing = SendBatch::default();
         // Batches that are partial, exactly full and overfull. Each starts with an empty datagram.
         for count in [1, AT_ONCE_MAX, AT_ONCE_MAX + 1, 3] {
             for number in 0..count {
@@ -177,10 +178,8 @@ mod tests {
 
     #[tokio::test]
     async fn unreachable_client_does_not_block_replies_to_other_clients() {
-        let (server, client) = (
-            UdpSocket::bind("127.0.0.1:0").await.expect("a port"),
-            UdpSocket::bind("127.0.0.1:0").await.expect("a port"),
-        );
+        let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let client = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let mut outgoing = SendBatch::default();
         let reachable = client.local_addr().expect("bound");
         // The kernel refuses port 0.

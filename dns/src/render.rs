@@ -100,7 +100,8 @@ impl Zone {
     }
 
     fn soa(&self, owner: Name, serial: u32) -> Record {
-        let (server, contact) = (self.apex.clone(), self.contact.clone());
+        let server = self.apex.clone();
+        let contact = self.contact.clone();
         let soa = SOA::new(server, contact, serial, REFRESH, RETRY, EXPIRE, self.ttl_secs);
         self.record(owner, RData::SOA(soa))
     }

@@ -81,8 +81,15 @@ impl Responder {
         forwarder: Forwarder,
         metrics: Arc<DnsMetrics>,
     ) -> Self {
-        let (namespaces, rate_limit) = (Namespaces::default(), ResponseRateLimit::default());
-        Self { view, namespaces, withdrawn: WithdrawnNames::default(), zone, forwarder, rate_limit, metrics }
+        Self {
+            view,
+            namespaces: Namespaces::default(),
+            withdrawn: WithdrawnNames::default(),
+            zone,
+            forwarder,
+            rate_limit: ResponseRateLimit::default(),
+            metrics,
+        }
     }
 
     /// Keeps track of withdrawn names, until the view's sender is dropped.

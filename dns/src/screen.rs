@@ -31,7 +31,10 @@ pub enum Screened {
 pub fn screen(message: &[u8]) -> Screened {
     let Some(header) = message.first_chunk::<HEADER_LEN>() else { return Screened::Silence };
     let count = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-    let (questions, answers, authorities, additionals) = (count(4), count(6), count(8), count(10));
+    let questions = count(4);
+    let answers = count(6);
+    let authorities = count(8);
+    let additionals = count(10);
     if header[2] & QR != 0 {
         Screened::Silence
     } else if header[2] & OPCODE != 0 {

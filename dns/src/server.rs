@@ -95,8 +95,14 @@ pub struct DnsConfig {
 impl Default for DnsConfig {
     /// Returns a configuration without listen addresses or upstream servers.
     fn default() -> Self {
-        let (listen, servers, upstreams) = (Vec::new(), Vec::new(), Vec::new());
-        Self { listen, servers, upstreams, forward_for: private_networks(), ttl: TTL, limits: DnsLimits::default() }
+        Self {
+            listen: Vec::new(),
+            servers: Vec::new(),
+            upstreams: Vec::new(),
+            forward_for: private_networks(),
+            ttl: TTL,
+            limits: DnsLimits::default(),
+        }
     }
 }
 

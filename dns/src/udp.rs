@@ -23,7 +23,8 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let socket = Arc::new(socket);
-    let (mut incoming, mut outgoing) = (ReceiveBatch::of(&socket), SendBatch::default());
+    let mut incoming = ReceiveBatch::of(&socket);
+    let mut outgoing = SendBatch::default();
     // Checked here too, because the shutdown branch below is never polled while datagrams keep arriving.
     while !shutdown.is_cancelled() {
         let received = tokio::select! {
@@ -41,7 +42,9 @@ pub(crate) async fn serve(
                 ResponderAction::Silence => {}
                 ResponderAction::Reply(reply) => outgoing.add(reply, client),
                 ResponderAction::Forward(pending) => {
-                    let (socket, responder, shutdown) = (socket.clone(), responder.clone(), shutdown.clone());
+                    let socket = socket.clone();
+                    let responder = responder.clone();
+                    let shutdown = shutdown.clone();
                     tasks.spawn(shutdown.run_until_cancelled_owned(async move {
                         let Some(reply) = responder.forward_query(*pending).await else { return };
                         if let Err(error) = socket.send_to(&reply, client).await {

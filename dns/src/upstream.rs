@@ -80,7 +80,8 @@ impl DnsUpstream {
         let now = Instant::now();
         if let Some(due) = self.probe_at.lock().as_mut().filter(|due| **due <= now) {
             *due = now + timeout;
-            let (upstream, question) = (self.clone(), question.clone());
+            let upstream = self.clone();
+            let question = question.clone();
             tokio::spawn(async move { drop(upstream.send_query(&question, now + timeout).await) });
         }
     }

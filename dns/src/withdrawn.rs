@@ -58,7 +58,8 @@ impl WithdrawnNames {
     }
 
     fn record(&self, removed_hosts: Vec<String>) {
-        let (mut table, now) = (self.0.lock(), Instant::now());
+        let mut table = self.0.lock();
+        let now = Instant::now();
         if !removed_hosts.is_empty() {
             table.hosts.retain(|_, at| now - *at < RETENTION);
         }

@@ -155,8 +155,10 @@ impl Upstream {
         let address = tcp.local_addr().expect("bound");
         let asked = Arc::new(AtomicUsize::new(0));
         let stop = CancellationToken::new();
-        let (script, count) = (Arc::new(script), asked.clone());
-        let (tcp_script, tcp_count) = (script.clone(), asked.clone());
+        let script = Arc::new(script);
+        let count = asked.clone();
+        let tcp_script = script.clone();
+        let tcp_count = asked.clone();
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             let mut buffer = vec![0; 4_096];
             while let Ok((len, client)) = udp.recv_from(&mut buffer).await {
