@@ -71,8 +71,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_address_rests_from_when_its_service_was_withdrawn() {
         let service = |name: &str| -> ServiceName { format!("shop/{name}").parse().expect("valid") };
-        let (first, second) = (service("first"), service("second"));
-        let (mut vips, mut quarantine) = (VipTable::default(), Quarantine::default());
+        let first = service("first");
+        let second = service("second");
+        let mut vips = VipTable::default();
+        let mut quarantine = Quarantine::default();
         vips.assign(&first);
         vips.assign(&second);
         (0..RELEASE_FROM).for_each(|number| vips.assign(&service(&format!("other-{number}"))));

@@ -157,7 +157,11 @@ fn compatible_command(
 fn strip_unsupported_settings(settings: &mut ServiceSettings, spoken: Option<u32>) {
     match spoken {
         Some(STEERING) => {}
-        Some(_) => (settings.claim, settings.has_cluster_name, settings.instances) = Default::default(),
+        Some(_) => {
+            settings.claim = None;
+            settings.has_cluster_name = false;
+            settings.instances.clear();
+        }
         None => *settings = ServiceSettings::default(),
     }
 }

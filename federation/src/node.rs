@@ -212,8 +212,8 @@ impl LocalReplica {
         shutdown: CancellationToken,
     ) -> Result<Self, StartError> {
         let context = NodeContext::new(member, identity, options, shutdown.clone());
-        let (supervisor, tasks) =
-            (Arc::new(Supervisor::start(context, member.founding.take()).await?), TaskTracker::new());
+        let supervisor = Arc::new(Supervisor::start(context, member.founding.take()).await?);
+        let tasks = TaskTracker::new();
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(supervisor.clone().resume_after_errors()));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow::follow_takeovers(supervisor.clone())));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::persist_protocols(supervisor.context.clone())));

@@ -72,7 +72,9 @@ impl OwnIdentity {
         let credentials = &member.credentials;
         live.set_credentials(credentials.chain(), credentials.key().clone())?;
         load_former_credentials(&member.data, &live);
-        let (node, data, lifetime) = (member.node, member.data.clone(), credentials.lifetime());
+        let node = member.node;
+        let data = member.data.clone();
+        let lifetime = credentials.lifetime();
         let authority = LiveAuthority::new(credentials.authority().clone());
         let cluster = member.name.cluster.clone();
         let own = Self {
@@ -195,7 +197,8 @@ impl OwnIdentity {
         }
         credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
         self.live.set_credentials(credentials.chain(), credentials.key().clone())?;
-        (self.chain, self.lifetime) = (credentials.chain(), credentials.lifetime());
+        self.chain = credentials.chain();
+        self.lifetime = credentials.lifetime();
         self.authority.replace(credentials.authority().clone());
         self.next = None;
         self.standing.send_replace(IdentityStatus { is_checked: true, ..IdentityStatus::expiring_at(self.lifetime.1) });
@@ -223,7 +226,9 @@ impl OwnIdentity {
 
     /// Renews the certificates and follows the registry's trust until `shutdown`.
     pub async fn run(self, handle: Handle, dial_options: PeerDialOptions, shutdown: CancellationToken) {
-        let (node, standing, own) = (self.node, self.standing.clone(), SharedIdentity(Mutex::new(self)));
+        let node = self.node;
+        let standing = self.standing.clone();
+        let own = SharedIdentity(Mutex::new(self));
         let inquirer = MembershipChecker { own: &own, handle: &handle, node, standing, dial_options };
         shutdown
             .run_until_cancelled(async {

@@ -24,7 +24,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 pub async fn require(handle: Handle, own: NodeId, peers: watch::Receiver<Arc<PeerTable>>, shutdown: CancellationToken) {
     let mut since = None;
     while shutdown.run_until_cancelled(sleep(LOOK_INTERVAL)).await.is_some() {
-        let (registry, known) = (handle.registry().borrow().clone(), peers.borrow().clone());
+        let registry = handle.registry().borrow().clone();
+        let known = peers.borrow().clone();
         if registry.requires_signatures() || !is_supported_by_all(SIGNATURES, &registry, own, &known) {
             since = None;
             continue;

@@ -70,8 +70,8 @@ impl JoinService {
         status: watch::Receiver<RegistryStatus>,
         indirect_paths: Option<IndirectPaths>,
     ) -> Self {
-        let (join_permits, attempts) = (Semaphore::new(JOINS_AT_ONCE), Mutex::default());
-        Self { federation, proposer, registry, status, indirect_paths, join_permits, attempts }
+        let join_permits = Semaphore::new(JOINS_AT_ONCE);
+        Self { federation, proposer, registry, status, indirect_paths, join_permits, attempts: Mutex::default() }
     }
 
     /// Validates the request and redeems its token.
@@ -79,10 +79,12 @@ impl JoinService {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::from_wire(request.spoken.clone());
         let Newcomer { id, secret_hash, mut introduction } = Newcomer::from_request(request)?;
-        let (cluster, gateway) = (introduction.cluster.clone(), introduction.gateway.clone());
+        let cluster = introduction.cluster.clone();
+        let gateway = introduction.gateway.clone();
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
         // part.
-        let (own, newcomer) = (format!("the gateway in {}", self.proposer.cluster), format!("{cluster}/{gateway}"));
+        let own = format!("the gateway in {}", self.proposer.cluster);
+        let newcomer = format!("{cluster}/{gateway}");
         protocol::negotiate(&Spoken::supported(), &own, &spoken, &newcomer)?;
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
@@ -167,7 +169,8 @@ impl JoinService {
         if matches!(&token.grant, Grant::Join(invitation) if invitation.replaces) {
             return Ok(());
         }
-        let (cluster, credential) = (newcomer.cluster.clone(), token.credential());
+        let cluster = newcomer.cluster.clone();
+        let credential = token.credential();
         let is_replaced =
             |node: &NodeRecord| node.is_gateway(newcomer) || (credential.is_some() && node.cluster == cluster);
         let runs = async |id: NodeId, node: &NodeRecord| {
@@ -293,7 +296,8 @@ impl Newcomer {
 #[tonic::async_trait]
 impl join_server::Join for JoinService {
     async fn redeem(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let (from, proof) = (caller::source_address(&request), caller::caller_state(&request));
+        let from = caller::source_address(&request);
+        let proof = caller::caller_state(&request);
         if !self.attempts.lock().may_try(from, Instant::now()) {
             return Err(Status::resource_exhausted("too many failed joins from this address: wait a minute"));
         }

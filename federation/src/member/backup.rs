@@ -254,7 +254,8 @@ pub(crate) mod tests {
         registry: &Registry,
         key: &OpeningKey,
     ) -> Result<Vec<u8>, BackupError> {
-        let (cluster, gateway) = (&member.name.cluster, &member.name.gateway);
+        let cluster = &member.name.cluster;
+        let gateway = &member.name.gateway;
         let author =
             Author { cluster, gateway, node: member.node, opening_key: &member.opening_key, stale_since: None };
         create(registry, &author, Recipient(key.public()), UnixMillis(7))
@@ -264,7 +265,8 @@ pub(crate) mod tests {
     fn an_image_comes_back_whole_and_its_recipient_has_the_root() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
-        let (key, other) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
+        let key = OpeningKey::generate().expect("made");
+        let other = OpeningKey::generate().expect("made");
         let sealed = backup(&member, &registry, &key).expect("made");
         let image = BackupImage::read(sealed.as_slice(), &key).expect("read");
         assert_eq!((&image.registry, image.taken_at, image.has_root_key()), (&registry, UnixMillis(7), true));

@@ -206,8 +206,10 @@ mod tests {
         let voters = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
         assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), []);
         assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[])), [], "no voters are known yet");
-        let (id, secret_hash) = (TokenId::from_random([1; 8]), Digest([0; 32]));
-        let (grant, gateway) = (fixture::join("us-west"), "gw-1".parse().expect("valid"));
+        let id = TokenId::from_random([1; 8]);
+        let secret_hash = Digest([0; 32]);
+        let grant = fixture::join("us-west");
+        let gateway = "gw-1".parse().expect("valid");
         let expires_at = UnixMillis(u64::MAX);
         apply(
             &mut registry,

@@ -344,8 +344,8 @@ impl DataDir {
         let name = |federation: &FederationDomain, cluster: &ClusterName, gateway: &Label| {
             format!("{gateway} of {cluster} in {federation}")
         };
-        let (found, expected) =
-            (name(&node.federation, &node.cluster, &node.gateway), name(federation, cluster, gateway));
+        let found = name(&node.federation, &node.cluster, &node.gateway);
+        let expected = name(federation, cluster, gateway);
         if found == expected {
             return Ok(());
         }

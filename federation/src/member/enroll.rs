@@ -78,11 +78,16 @@ impl NewGateway {
     ) -> Result<EnrolledGateway, EnrollError> {
         let credentials = self.keys.into_credentials(certificates)?;
         credentials.install(&data.next_identity(), &data.identity_path())?;
-        let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
+        let federation = name.federation.clone();
+        let cluster = name.cluster.clone();
+        let gateway = name.gateway.clone();
         let mut file = NodeFile::new(federation, cluster, gateway, node, &roots);
-        (file.indirect_paths, file.origin) = (indirect_paths, origin);
+        file.indirect_paths = indirect_paths;
+        file.origin = origin;
         data.write_node(&file)?;
-        let (name, data, opening_key) = (name.clone(), data.clone(), self.opening_key);
+        let name = name.clone();
+        let data = data.clone();
+        let opening_key = self.opening_key;
         Ok(EnrolledGateway { name, node, credentials, opening_key, roots, founding: None, data })
     }
 }

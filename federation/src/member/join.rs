@@ -127,11 +127,13 @@ pub async fn find_peer(
 
 fn check_token(name: &GatewayName, token: &BearerToken) -> Result<(), EnrollError> {
     if token.federation != name.federation {
-        let (token, configured) = (token.federation.clone(), name.federation.clone());
+        let token = token.federation.clone();
+        let configured = name.federation.clone();
         return Err(EnrollError::WrongFederation { token, configured });
     }
     if let Some(cluster) = token.cluster.as_ref().filter(|cluster| **cluster != name.cluster) {
-        let (token, configured) = (cluster.clone(), name.cluster.clone());
+        let token = cluster.clone();
+        let configured = name.cluster.clone();
         return Err(EnrollError::WrongCluster { token, configured });
     }
     Ok(())
@@ -145,7 +147,8 @@ async fn ask_contacts(
 ) -> Result<(HostPort, Admission), EnrollError> {
     let started = Instant::now();
     let mut last = String::new();
-    let (mut logged, mut waits) = (false, false);
+    let mut logged = false;
+    let mut waits = false;
     loop {
         match hedge_join_request(token, request, timeouts.attempt, connectors).await {
             Ok((contact, JoinOutcome::Admitted(admission))) => return Ok((contact, admission)),
@@ -185,7 +188,9 @@ async fn hedge_join_request(
     connectors: &[Connect],
 ) -> Result<(HostPort, JoinOutcome), EnrollError> {
     let ways = token.contacts.iter().flat_map(|contact| connectors.iter().map(move |connect| (contact, connect)));
-    let (mut ways, mut asked, mut errors) = (Vec::from_iter(ways).into_iter(), FuturesUnordered::new(), Vec::new());
+    let mut ways = Vec::from_iter(ways).into_iter();
+    let mut asked = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
         if let Some((contact, connect)) = ways.next() {
             asked.push(async move { (contact, request_admission(contact, token, request, timeout, connect).await) });

@@ -78,8 +78,10 @@ mod tests {
 
     #[test]
     fn a_source_that_keeps_failing_has_to_wait_and_others_do_not() {
-        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
-        let (bad, good) = (Some([10, 0, 0, 1].into()), Some([10, 0, 0, 2].into()));
+        let mut attempts = FailureLimiter::default();
+        let now = Instant::now();
+        let bad = Some([10, 0, 0, 1].into());
+        let good = Some([10, 0, 0, 2].into());
         for _ in 0..BURST {
             assert!(attempts.may_try(bad, now));
             attempts.record_failure(bad, now);
@@ -94,7 +96,8 @@ mod tests {
 
     #[test]
     fn neighbours_in_one_ipv6_network_are_one_source() {
-        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
+        let mut attempts = FailureLimiter::default();
+        let now = Instant::now();
         let address = |last: u16| Some(IpAddr::from([0x2001, 0xdb8, 0, 7, 0, 0, 0, last]));
         (0..BURST).for_each(|last| attempts.record_failure(address(u16::try_from(last).expect("small")), now));
         assert!(!attempts.may_try(address(999), now));
@@ -102,7 +105,8 @@ mod tests {
 
     #[test]
     fn sources_are_bounded() {
-        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
+        let mut attempts = FailureLimiter::default();
+        let now = Instant::now();
         for number in 0..=SOURCES_MAX as u32 {
             attempts.record_failure(Some(std::net::Ipv4Addr::from(number).into()), now);
         }

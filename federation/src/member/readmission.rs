@@ -72,8 +72,8 @@ impl readmission_server::Readmission for ReadmissionService {
     }
 
     async fn inquire(&self, request: Request<Inquiry>) -> Result<Response<InquiryReply>, Status> {
-        let (Inquiry { node, key, founded_at, readmission }, registry) =
-            (request.into_inner(), self.registry.borrow().clone());
+        let Inquiry { node, key, founded_at, readmission } = request.into_inner();
+        let registry = self.registry.borrow().clone();
         if registry.predates_node(node) || self.quorum.age().is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX) {
             return Err(Status::unavailable("the contacted gateway cannot reach a quorum"));
         }

@@ -121,8 +121,10 @@ fn load_member(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, Re
 /// # Errors
 /// [`RecoverError`]. The recovery can be run again after a failure at any step.
 pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverError> {
-    let (member, now) = (load_member(name, data)?, SystemTime::now().into());
-    let (registry, saved) = (data.registry_path(), data.recovery_path());
+    let member = load_member(name, data)?;
+    let now = SystemTime::now().into();
+    let registry = data.registry_path();
+    let saved = data.recovery_path();
     if registry.exists() {
         save_recovery_backup(&member, data, now)?;
         archive_registry(&registry, now)?;
@@ -183,7 +185,9 @@ fn archive_registry(registry: &Path, now: UnixMillis) -> Result<(), RecoverError
 /// Writes a backup of the registry, sealed to the gateway's own key.
 fn save_recovery_backup(member: &EnrolledGateway, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
     let StoreContents { registry, .. } = store::inspect_file(&data.registry_path())?;
-    let (cluster, gateway, opening_key) = (&member.name.cluster, &member.name.gateway, &member.opening_key);
+    let cluster = &member.name.cluster;
+    let gateway = &member.name.gateway;
+    let opening_key = &member.opening_key;
     let author = Author { cluster, gateway, node: member.node, opening_key, stale_since: None };
     let sealed = backup::create(&registry, &author, Recipient(opening_key.public()), now)?;
     let saved = data.recovery_path();
@@ -209,7 +213,8 @@ mod tests {
 
     fn seeded(member: &EnrolledGateway, registry: &Registry) {
         let name = name();
-        let (cluster, gateway) = (name.cluster, name.gateway);
+        let cluster = name.cluster;
+        let gateway = name.gateway;
         let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: name.east_west }));
         let id = isthmus_identity::random_digest().expect("drawn");
         store::seed_from_registry(&member.data.registry_path(), id, member.node, peer, registry).expect("seeded");

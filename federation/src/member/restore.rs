@@ -114,7 +114,8 @@ pub fn restore(
     }
     let roots = image.open_roots(identity)?;
     let present = load_enrollment(name, data)?.filter(|member| is_on_record(member, node, record));
-    let (taken_at, drawn) = (image.taken_at, random_digest()?);
+    let taken_at = image.taken_at;
+    let drawn = random_digest()?;
     let restoration = |survivor| Restoration { lineage: drawn, survivor, taken_at, at: now.into() };
     let registry = image.registry;
     let (kept_identity, (registry, node)) = match present {
@@ -146,7 +147,8 @@ pub fn restore(
     // an empty one.
     let id = random_digest()?;
     data.update_node(|file| file.with_restored(id, lineage::lineage_mark(&registry)))?;
-    let (cluster, gateway) = (name.cluster.clone(), name.gateway.clone());
+    let cluster = name.cluster.clone();
+    let gateway = name.gateway.clone();
     let address = PeerAddress { cluster, gateway, east_west: name.east_west };
     store::seed_from_registry(&data.registry_path(), id, node, RaftPeer(Some(address)), &registry)?;
     Ok(Restored { node, kept_identity, registry })
@@ -214,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_restore_that_was_interrupted_goes_on_with_the_same_keys() {
-        let (dir, empty) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let empty = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         let key = OpeningKey::generate().expect("made");
         let data = DataDir::open(empty.path()).expect("opens");
@@ -234,7 +237,8 @@ mod tests {
 
     #[test]
     fn strangers_and_other_federations_are_refused_before_anything_is_written() {
-        let (dir, empty) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let empty = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         let key = OpeningKey::generate().expect("made");
         let data = DataDir::open(empty.path()).expect("opens");

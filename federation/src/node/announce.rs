@@ -28,7 +28,8 @@ pub(super) async fn repeat_announcements(context: Arc<NodeContext>) {
     let mut due_at = Instant::now();
     loop {
         if context.changed_address() != unchanged.0 {
-            (unchanged, due_at) = ((context.changed_address(), Instant::now()), Instant::now());
+            unchanged = (context.changed_address(), Instant::now());
+            due_at = Instant::now();
         }
         if due_at <= Instant::now() || context.is_stopping.load(Ordering::Relaxed) {
             announce_to_peers(&context).await;
@@ -83,7 +84,9 @@ async fn announce_to_peers(context: &NodeContext) {
 /// gateway may not restart: its volume may be bound to a node that is being drained.
 pub(super) async fn hand_over_vote(context: &Arc<NodeContext>) -> bool {
     context.is_stopping.store(true, Ordering::Relaxed);
-    let (own, mut status, announcer) = (context.node, context.status.subscribe(), context.clone());
+    let own = context.node;
+    let mut status = context.status.subscribe();
+    let announcer = context.clone();
     let before = status.borrow().clone();
     tokio::spawn(async move { announce_to_peers(&announcer).await });
     let registry = context.committed_registry();

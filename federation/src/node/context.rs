@@ -107,7 +107,8 @@ impl NodeContext {
     pub(super) async fn greet_members(&self, is_selected: impl Fn(NodeId, &NodeRecord) -> bool) -> Vec<GreetedPeer> {
         let moved_to = self.changed_address().map(|address| address.to_string()).unwrap_or_default();
         let registry = self.committed_registry();
-        let (stopping, founded_at) = (self.is_stopping.load(Ordering::Relaxed), registry.founded_at().map(|at| at.0));
+        let stopping = self.is_stopping.load(Ordering::Relaxed);
+        let founded_at = registry.founded_at().map(|at| at.0);
         let greeting = &Greeting { moved_to, stopping, founded_at };
         let others: Vec<(NodeId, PeerAddress)> = registry
             .members()

@@ -63,7 +63,8 @@ pub(super) fn start_error(error: impl std::fmt::Display) -> StartError {
 pub(super) async fn open_store(
     NodeContext { data, options, registry, .. }: &NodeContext,
 ) -> Result<(LogStore, StateMachine), StartError> {
-    let (path, shown) = (data.registry_path(), || data.registry_path().display().to_string());
+    let path = data.registry_path();
+    let shown = || data.registry_path().display().to_string();
     let known = data.read_node()?.and_then(|file| file.registry);
     if known.is_some() && !path.exists() {
         return Err(StartError::RegistryGone { path: shown() });

@@ -121,19 +121,22 @@ fn successor_root_keys(context: &NodeContext) -> Vec<Digest> {
 }
 
 async fn follow_or_report_conflict(supervisor: &Supervisor) {
-    let (context, mut conflict) = (&supervisor.context, None);
-    let (own, known) = (&context.name.cluster, context.committed_registry());
+    let context = &supervisor.context;
+    let mut conflict = None;
+    let own = &context.name.cluster;
+    let known = context.committed_registry();
     let rivals = diverged_peers(context, |cluster| cluster == own || !known.is_untrusted(cluster)).await;
     for (peer, state) in &rivals {
-        let (registry, takeovers) = (context.committed_registry(), verified_takeovers(state));
+        let registry = context.committed_registry();
+        let takeovers = verified_takeovers(state);
         let choice =
             state.choice.as_ref().filter(|choice| peer.cluster == *own && choice.lineage == lineage_mark(&registry).0);
         let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
         // Require a known root, because any member could sign a takeover with a self-generated key.
         let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root))
             || successor_root_keys(context).contains(&last.root);
-        let (role, taker_answers) =
-            (registry.role_of(&peer.cluster), rivals.iter().any(|(one, _)| one.cluster == last.cluster));
+        let role = registry.role_of(&peer.cluster);
+        let taker_answers = rivals.iter().any(|(one, _)| one.cluster == last.cluster);
         let can_stand_in = role == ClusterRole::Keeper || (role.may_vote() && !registry.role_of(own).may_vote());
         let followed = match (
             choice.and_then(|choice| choice.cluster.parse().ok()),
@@ -167,7 +170,8 @@ async fn follow_or_report_conflict(supervisor: &Supervisor) {
 
 /// Follows the registry that an operator chose.
 pub(super) async fn follow_chosen_registry(supervisor: &Supervisor, cluster: &ClusterName) -> Result<(), FollowError> {
-    let (context, registry) = (&supervisor.context, supervisor.context.committed_registry());
+    let context = &supervisor.context;
+    let registry = supervisor.context.committed_registry();
     let source = diverged_peers(context, |known| known == cluster).await.into_iter().next();
     let (peer, state) = source.ok_or_else(|| FollowError::NoSource(cluster.clone()))?;
     switch_registry(supervisor, &registry, &peer, &state, RejoinMode::Operator).await?;

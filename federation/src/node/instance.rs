@@ -68,9 +68,12 @@ impl RaftInstance {
         let ReplicaOptions { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } =
             context.options.clone();
         let (log, machine) = file::open_store(context).await?;
-        let (registry, due, digests, checkpoint) =
-            (machine.watch(), machine.watch_next_snapshot(), machine.digests(), machine.checkpoint());
-        let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
+        let registry = machine.watch();
+        let due = machine.watch_next_snapshot();
+        let digests = machine.digests();
+        let checkpoint = machine.checkpoint();
+        let rolled_back = RolledBack::new();
+        let stop = context.shutdown.child_token();
         let network = build_network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
         let RaftClientFactory { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
@@ -94,7 +97,8 @@ impl RaftInstance {
             problems,
             log,
         };
-        let (file, lately) = (context.data.registry_path(), timing.election_max);
+        let file = context.data.registry_path();
+        let lately = timing.election_max;
         let replicating = ReplicationMonitor {
             raft: raft.clone(),
             clocks: clocks.clone(),
@@ -102,7 +106,8 @@ impl RaftInstance {
             file,
             lately,
         };
-        let (quotas, resignations) = (WriteQuotas::new(registry.clone()), context.resignations.clone());
+        let quotas = WriteQuotas::new(registry.clone());
+        let resignations = context.resignations.clone();
         let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations, return_within };
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
@@ -138,7 +143,8 @@ impl RaftInstance {
     }
 
     fn start_raft_tasks(&self, context: &NodeContext, pace: AdaptiveTiming) {
-        let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
+        let local = self.proposer.local.clone();
+        let stop = || self.stop.clone();
         let ReplicationMonitor { raft, clocks, growth, lately, .. } = self.replicating.clone();
         self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
         self.spawn(snapshot::build_due_snapshots(raft.clone(), self.snapshot.clone(), stop()));
@@ -205,7 +211,8 @@ fn build_network(
     rolled_back: RolledBack,
     is_founder: bool,
 ) -> Result<RaftClientFactory, DataDirError> {
-    let (file, problems) = (context.data.read_node()?, ReplicationProblems::default());
+    let file = context.data.read_node()?;
+    let problems = ReplicationProblems::default();
     if file.as_ref().is_some_and(|file| file.rolled_back) {
         rolled_back.cancel();
     }

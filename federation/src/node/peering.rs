@@ -53,7 +53,8 @@ impl PeeringService {
 
     /// Records the shutdown or address change that a member announces in its greeting.
     fn record_greeting(&self, caller: &GatewayCaller, greeting: &Greeting) {
-        let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed_registry());
+        let context = &self.supervisor.context;
+        let registry = self.supervisor.context.committed_registry();
         let Principal::Gateway(name) = &caller.id().principal else { return };
         let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
         context.dialer.link(&node.into()).wake();
@@ -91,7 +92,8 @@ impl PeeringService {
         caller: &GatewayCaller,
         request: RejoinRequest,
     ) -> Result<Option<SnapshotImage>, Status> {
-        let (context, mut repeats) = (&self.supervisor.context, self.merge_lock.lock().await);
+        let context = &self.supervisor.context;
+        let mut repeats = self.merge_lock.lock().await;
         if let Some(wait) = repeats.remaining_delay(request.node, Instant::now()) {
             let seconds = wait.as_secs() + 1;
             return Err(Status::resource_exhausted(format!(
@@ -137,7 +139,8 @@ impl PeeringService {
 
 /// Divides changes into commands that can be forwarded to the leader.
 fn split_into_batches(changes: Vec<CarriedChange>) -> Vec<Vec<CarriedChange>> {
-    let (mut batches, mut room) = (Vec::<Vec<CarriedChange>>::new(), 0);
+    let mut batches = Vec::<Vec<CarriedChange>>::new();
+    let mut room = 0;
     for change in changes {
         let len = serde_json::to_vec(&change).map_or(0, |json| json.len());
         match batches.last_mut().filter(|_| len <= room) {
@@ -161,7 +164,8 @@ impl peering_server::Peering for PeeringService {
         self.supervisor.check_founding(request.get_ref().founded_at, &caller)?;
         self.record_greeting(&caller, request.get_ref());
         let context = &self.supervisor.context;
-        let (registry, status) = (context.committed_registry(), context.status.borrow().clone());
+        let registry = context.committed_registry();
+        let status = context.status.borrow().clone();
         let takes_part = status.role != Role::Stopped
             && self.supervisor.running_instance().is_some_and(|instance| instance.lineage().may_participate());
         Ok(Response::new(ReplicaState {

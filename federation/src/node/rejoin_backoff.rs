@@ -39,13 +39,16 @@ mod tests {
 
     #[test]
     fn rejoin_backoff_grows_per_gateway_and_resets_when_idle() {
-        let (mut returns, began) = (RejoinBackoff::default(), Instant::now());
-        let (mut now, mut count) = (began, 0);
+        let mut returns = RejoinBackoff::default();
+        let began = Instant::now();
+        let mut now = began;
+        let mut count = 0;
         while now < began + Duration::from_secs(3_600) {
             assert_eq!(returns.remaining_delay(1, now), None);
             returns.record(1, now);
             assert_eq!(returns.remaining_delay(2, now), None);
-            (now, count) = (now + returns.remaining_delay(1, now).expect("a pause"), count + 1);
+            now = now + returns.remaining_delay(1, now).expect("a pause");
+            count += 1;
         }
         assert_eq!(count, 16);
 

@@ -30,7 +30,8 @@ impl Handle {
 /// Signs the new root with the old root's key, which every guest trusts. Falls back to this gateway's key if the root
 /// key is unavailable.
 fn sign_new_root(context: &NodeContext) -> Option<Succession> {
-    let (registry, federation) = (context.committed_registry(), &context.name.federation);
+    let registry = context.committed_registry();
+    let federation = &context.name.federation;
     let trust = registry
         .trust()
         .filter(|trust| trust.rotation().is_some_and(|rotation| rotation.phase == RotationPhase::Distribute))?;

@@ -79,7 +79,8 @@ impl Supervisor {
         }
         let started = RaftInstance::start(&self.context, self.founding.clone()).await.inspect_err(|_| {
             self.context.status.send_modify(|status| {
-                (status.role, status.leader) = (Role::Stopped, None);
+                status.role = Role::Stopped;
+                status.leader = None;
                 status.stale_since.get_or_insert(self.context.options.clocks.local_time());
             });
         });

@@ -72,14 +72,16 @@ pub enum TakeoverError {
 pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Result<TakeoverPlan, TakeoverError> {
     let context = &supervisor.context;
     let greeted = context.greet_members(|_, _| true).await;
-    let (registry, status) = (context.committed_registry(), context.status.borrow().clone());
+    let registry = context.committed_registry();
+    let status = context.status.borrow().clone();
     let lineage = supervisor.running_instance().map(|instance| instance.lineage().clone());
     // If two registries conflict, allow the takeover: that is how an operator chooses the local registry.
     let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict_reason().is_some());
     let takes_part = lineage.is_some_and(|lineage| lineage.may_participate());
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
-    let (mut answering, mut unresponsive, mut ahead) =
-        (Vec::from_iter(takes_part.then_some(context.node)), Vec::new(), Vec::new());
+    let mut answering = Vec::from_iter(takes_part.then_some(context.node));
+    let mut unresponsive = Vec::new();
+    let mut ahead = Vec::new();
     // A learner receives heartbeats rarely, so its status may not yet show that the leader is down.
     let misses_leader = !voters.contains(&context.node)
         && greeted
@@ -125,14 +127,17 @@ pub(super) async fn take_over(
     signed: Option<SignedTakeover>,
     despite_quorum: bool,
 ) -> Result<(), TakeoverError> {
-    let (context, planned) = (&supervisor.context, plan(supervisor, despite_quorum).await?.takeover);
+    let context = &supervisor.context;
+    let planned = plan(supervisor, despite_quorum).await?.takeover;
     let signed = signed.map_or_else(|| sign_with_root_key(context, planned), Ok)?;
     check_signature(context, &signed)?;
     let replace = async {
         // Check the signature again, now that the replica is stopped and the registry cannot change.
         check_signature(context, &signed)?;
-        let (whole, now) = (file::inspect(context).await?.registry, context.options.clocks.local_time());
-        let (registry, node) = (whole.into_taken_over(signed.clone(), now)?, context.node);
+        let whole = file::inspect(context).await?.registry;
+        let now = context.options.clocks.local_time();
+        let registry = whole.into_taken_over(signed.clone(), now)?;
+        let node = context.node;
         let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();
         file::replace_store(context, lineage_mark(&registry), move |path, id| {
             store::seed_from_registry(path, id, node, peer, &registry)

@@ -94,7 +94,8 @@ struct ReadmissionPeer {
 
 impl MembershipChecker<'_> {
     pub(super) async fn run(self) {
-        let (mut status, mut pause) = (self.handle.status(), RETRY_DELAY_MIN);
+        let mut status = self.handle.status();
+        let mut pause = RETRY_DELAY_MIN;
         // Bound the wait: a gateway that stopped right after joining may never receive the registry.
         let _ =
             timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates_node(self.node)))
@@ -148,7 +149,8 @@ impl MembershipChecker<'_> {
     /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
     async fn query_peers(&self, round: usize) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
-        let (hosts, mut asked) = (self.hosts_to_query(&registry), FuturesUnordered::new());
+        let hosts = self.hosts_to_query(&registry);
+        let mut asked = FuturesUnordered::new();
         let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
         for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
             for connect in &self.dial_options.connectors {
@@ -156,7 +158,8 @@ impl MembershipChecker<'_> {
                 asked.push(async move { (host, reaching.await) });
             }
         }
-        let (mut is_lapsed, mut failures) = (self.is_expired(), BTreeSet::new());
+        let mut is_lapsed = self.is_expired();
+        let mut failures = BTreeSet::new();
         let mut refusal = self.standing.borrow().refusal.clone();
         while let Some((host, reached)) = asked.next().await {
             let result = match reached {
@@ -225,8 +228,8 @@ impl MembershipChecker<'_> {
         signers.retain(|cluster| self.is_cut_off(registry) && is_administrator_or_keeper(registry, cluster));
         let as_of = UNIX_EPOCH + Duration::from_millis(registry.time().0);
         let denied = Arc::new(registry.denied_in(self.handle.cluster()));
-        let (known, count) =
-            (SuccessionVerifier { federation: self.handle.dialer().federation(), signers, denied, as_of }, roots.len());
+        let known = SuccessionVerifier { federation: self.handle.dialer().federation(), signers, denied, as_of };
+        let count = roots.len();
         known.extend_roots(&mut roots, &serde_json::from_slice::<Vec<_>>(&reply.successions).unwrap_or_default());
         if roots.len() == count {
             return Err(unknown.into());
@@ -243,7 +246,9 @@ impl MembershipChecker<'_> {
         registry: &Arc<Registry>,
         way: (&Connect, &HostPort),
     ) -> Result<ReadmissionPeer, InquiryError> {
-        let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
+        let anonymous = LiveIdentity::new();
+        let known = registry.clone();
+        let own = self.handle.cluster().clone();
         anonymous.set_trust(self.trust_bundle(registry, roots.clone())?);
         // While this gateway has quorum contact, accept answers only from its own cluster, administrators and keepers.
         let is_cut_off = self.is_cut_off(registry);

@@ -69,7 +69,8 @@ pub struct Outvoted {
 
 impl fmt::Display for Outvoted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (ahead, behind) = (self.own.since(self.voters).as_secs(), self.voters.since(self.own).as_secs());
+        let ahead = self.own.since(self.voters).as_secs();
+        let behind = self.voters.since(self.own).as_secs();
         let (seconds, way) = if ahead > 0 { (ahead, "ahead of") } else { (behind, "behind") };
         write!(f, "its clock is {seconds} s {way} that of the gateways that vote: check that it is synchronized (NTP)")
     }
@@ -100,7 +101,8 @@ fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) ->
         return ClockStatus::Open;
     }
     clocks.sort_unstable();
-    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+    let lower = clocks[(clocks.len() - 1) / 2];
+    let upper = clocks[clocks.len() / 2];
     match (clocks_agree(own, lower), clocks_agree(own, upper)) {
         (true, true) => ClockStatus::InSync,
         (false, false) => ClockStatus::Outvoted(Outvoted { own, voters: lower }),
@@ -209,7 +211,8 @@ impl Clocks {
     /// sync if it agrees with the sampled voters, because there may be no leader until it becomes a candidate.
     fn check_clock(&self, raft: &Raft) -> ClockStatus {
         let metrics = raft.metrics().borrow().clone();
-        let (own, leads) = (self.local_time(), metrics.state.is_leader());
+        let own = self.local_time();
+        let leads = metrics.state.is_leader();
         let membership = metrics.membership_config.membership();
         let cluster_of = |id| Some(&membership.get_node(&id)?.0.as_ref()?.cluster);
         let others = membership.voter_ids().filter(|voter| *voter != metrics.id);
@@ -276,8 +279,11 @@ mod tests {
 
     #[test]
     fn a_clock_is_judged_by_the_median_of_the_voters() {
-        let (near, behind, ahead) = (NOW + 299_000, NOW - HOUR, NOW + HOUR);
-        let (in_sync, open) = (None, Some(None));
+        let near = NOW + 299_000;
+        let behind = NOW - HOUR;
+        let ahead = NOW + HOUR;
+        let in_sync = None;
+        let open = Some(None);
         type Expected = Option<Option<u64>>;
         let cases: [(&[u64], usize, Expected); 14] = [
             (&[], 1, in_sync),
@@ -310,7 +316,8 @@ mod tests {
 
     #[test]
     fn voters_of_one_cluster_count_as_one_clock_in_the_skew_check() {
-        let (right, ahead) = (Some(UnixMillis(NOW)), Some(UnixMillis(NOW + HOUR)));
+        let right = Some(UnixMillis(NOW));
+        let ahead = Some(UnixMillis(NOW + HOUR));
         let outvoted = ClockStatus::Outvoted(Outvoted { own: UnixMillis(NOW + HOUR), voters: UnixMillis(NOW) });
         for (own, others, expected) in [
             (ahead, [("own", ahead), ("other", right)], outvoted),

@@ -33,7 +33,8 @@ pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, N
     let record: T = serde_json::from_slice(bytes)?;
     // Fast path: a record written by the same version encodes to the same bytes.
     if !reencodes_identically(&record, bytes) {
-        let (ours, theirs) = (serde_json::to_value(&record)?, serde_json::from_slice(bytes)?);
+        let ours = serde_json::to_value(&record)?;
+        let theirs = serde_json::from_slice(bytes)?;
         if let Some(path) = first_lost_field(&ours, &theirs) {
             return Err(NotUnderstood::Unknown(path));
         }

@@ -60,7 +60,8 @@ struct Leading {
 impl Election {
     /// Runs the election loop until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let (metrics, mut state) = (self.raft.metrics(), self.raft.server_metrics());
+        let metrics = self.raft.metrics();
+        let mut state = self.raft.server_metrics();
         let mut timer = ElectionTimer::new(self.pace.effective_timing());
         let mut leading: Option<Leading> = None;
         let mut probed = Instant::now();

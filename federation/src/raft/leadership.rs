@@ -165,7 +165,8 @@ impl Leadership {
     async fn poll_witnesses(&self, witnesses: &[PeerAddress], claim: &Claim) -> Option<bool> {
         let mut answers: FuturesUnordered<_> =
             group_by_cluster(witnesses).map(|siblings| self.ask_cluster(siblings, claim)).collect();
-        let (mut confirmed, mut denied) = (0, 0);
+        let mut confirmed = 0;
+        let mut denied = 0;
         while let Some(answer) = answers.next().await {
             match answer {
                 Some(true) => confirmed += 1,
@@ -200,7 +201,8 @@ impl Leadership {
 
 impl Witnesses {
     fn for_claim(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, RaftPeer>) -> Self {
-        let (mut voters, mut others) = (Vec::new(), Vec::new());
+        let mut voters = Vec::new();
+        let mut others = Vec::new();
         for (id, RaftPeer(address)) in members.nodes().filter(|(id, _)| **id != own && **id != claimed) {
             let Some(address) = address.clone() else { continue };
             if members.voter_ids().any(|voter| voter == *id) {

@@ -57,7 +57,8 @@ impl LearnerThrottle {
     /// Decides whether to send `rpc`. A sent message is recorded as unanswered up front, because the library cancels
     /// slow calls.
     pub(super) fn decide(&mut self, rpc: &LearnerAppend, has_quorum: bool) -> AppendDecision {
-        let (is_woken, open) = (self.backoff.take_wake(), self.link.connection_id());
+        let is_woken = self.backoff.take_wake();
+        let open = self.link.connection_id();
         match self.last.as_ref().filter(|(_, until)| !is_woken && Instant::now() < *until) {
             Some((LastAppend::Acknowledged { progress: known, connection }, _))
                 if has_quorum && rpc.entries.is_empty() && *known == progress(rpc) && open == Some(*connection) =>

@@ -148,7 +148,9 @@ impl LineageCheck {
         if self.rolled_back.is_cancelled() {
             return Err(Status::failed_precondition(self.rollback_message()));
         }
-        let (own_name, peer, registry) = (&*self.own_name, caller.name(), self.registry.borrow().clone());
+        let own_name = &*self.own_name;
+        let peer = caller.name();
+        let registry = self.registry.borrow().clone();
         let why = if self.has_discarded(theirs) {
             format!(
                 "{own_name} discarded its copy of the registry, which was not restored since, and may have forgotten entries that it \
@@ -264,8 +266,8 @@ struct GatewayLineage<'a> {
 /// Returns a message that says which of two gateways has the outdated registry. Each argument is a gateway's name and
 /// its lineage mark.
 fn describe_lineage_mismatch(one: GatewayLineage<'_>, other: GatewayLineage<'_>) -> String {
-    let (GatewayLineage { gateway: one, lineage: ours }, GatewayLineage { gateway: other, lineage: theirs }) =
-        (one, other);
+    let GatewayLineage { gateway: one, lineage: ours } = one;
+    let GatewayLineage { gateway: other, lineage: theirs } = other;
     let (outdated, restored) = match (ours, theirs) {
         ([], _) => (one, other),
         (_, []) => (other, one),
@@ -312,10 +314,8 @@ mod tests {
 
     #[test]
     fn the_gateway_that_has_to_give_up_its_registry_is_named() {
-        let (old, new) = (
-            GatewayLineage { gateway: "us-east/gw-1", lineage: &[] },
-            GatewayLineage { gateway: "us-west/gw-1", lineage: &[7; 32] },
-        );
+        let old = GatewayLineage { gateway: "us-east/gw-1", lineage: &[] };
+        let new = GatewayLineage { gateway: "us-west/gw-1", lineage: &[7; 32] };
         let text = describe_lineage_mismatch(old, new);
         assert!(text.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{text}");
         assert_eq!(describe_lineage_mismatch(new, old), text, "both sides say the same");
@@ -331,7 +331,8 @@ mod tests {
             fixture::found("acme.mesh".parse().expect("valid"), fixture::introduction("us-east", "gw-1", "r1", 1));
         let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
         lost.apply(&entry).expect("founded");
-        let (lineage, survivor) = (Digest([7; 32]), Survivor::Known(1));
+        let lineage = Digest([7; 32]);
+        let survivor = Survivor::Known(1);
         let restoration = Restoration { lineage, survivor, taken_at: UnixMillis(1), at: UnixMillis(2) };
         let seal = |_, _: &_| Ok::<_, Refusal>(Envelope { encapsulated: vec![].into(), ciphertext: vec![].into() });
         let (restored, _) = lost.clone().into_restored(&restoration, seal).expect("restored");

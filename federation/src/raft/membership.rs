@@ -163,7 +163,8 @@ struct VoterEligibility<'a> {
 impl<'a> VoterEligibility<'a> {
     fn from_registry(registry: &'a Registry, view: &MembershipView, protocols: &Protocols, voters_max: usize) -> Self {
         let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.is_older_than(*id, ROLES));
-        let (mut clusters, mut required_clusters) = (registry.clusters(), BTreeSet::new());
+        let mut clusters = registry.clusters();
+        let mut required_clusters = BTreeSet::new();
         let allows_siblings = if registry.roles().is_some() {
             clusters.retain(|cluster| registry.role_of(cluster).may_vote());
             true
@@ -321,7 +322,8 @@ async fn apply_step(
 /// whose heartbeats were skipped. A change of the voters also waits for a removal that would take its majority.
 async fn is_ready_for(step: &MembershipStep, local: &Local, dialer: &Dialer, response_window: Duration) -> bool {
     let MembershipStep::SetVoters(wanted) = step else { return true };
-    let (members, mut is_ready) = (local.raft.metrics().borrow().membership_config.clone(), true);
+    let members = local.raft.metrics().borrow().membership_config.clone();
+    let mut is_ready = true;
     let is_recent = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= response_window);
     for (id, RaftPeer(address)) in members.nodes().filter(|(id, _)| wanted.contains(id)) {
         if is_recent(local.clocks.unanswered_for(*id)) && !is_recent(local.clocks.since_last_contact(*id)) {
@@ -344,7 +346,8 @@ pub(crate) async fn reconcile_membership(
     mut registry: watch::Receiver<Arc<Registry>>,
     shutdown: CancellationToken,
 ) {
-    let (metrics, mut state) = (local.raft.metrics(), local.raft.server_metrics());
+    let metrics = local.raft.metrics();
+    let mut state = local.raft.server_metrics();
     // Reset the leader state, which survives a takeover: this Raft instance has not led yet.
     local.clocks.record_leading(false);
     local.resignations.end_voter_change();
@@ -390,7 +393,8 @@ pub(crate) async fn reconcile_membership(
             let failure = match applied {
                 Ok(Ok(())) => {
                     tracing::info!(step = about, "changed the registry's replicas");
-                    (failed, changed_at) = (None, Instant::now());
+                    failed = None;
+                    changed_at = Instant::now();
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),

@@ -103,13 +103,13 @@ impl RaftNetworkFactory<RegistryRaft> for RaftClientFactory {
 
     async fn new_client(&mut self, target: NodeId, node: &RaftPeer) -> ReplicaClient {
         let throttle = node.0.as_ref().map(|address| LearnerThrottle::new(self.dialer.link(address)));
-        let (has_timed_out, peer_state) = (AtomicBool::default(), self.peer_states.get(target));
+        let peer_state = self.peer_states.get(target);
         ReplicaClient {
             id: target,
             peer: node.clone(),
             throttle,
             network: self.clone(),
-            has_timed_out,
+            has_timed_out: AtomicBool::default(),
             presumed_log_end: self.log.last_index(),
             peer_state,
         }
@@ -268,7 +268,8 @@ impl ReplicaClient {
     }
 
     fn classify_failure(&self, status: Status) -> RaftRpcError {
-        let (replica, peer) = (self.id, peer_name(self.id, Some(&self.peer)));
+        let replica = self.id;
+        let peer = peer_name(self.id, Some(&self.peer));
         match status.code() {
             // The peer has an incompatible version or a different registry, so an operator has to act.
             Code::FailedPrecondition => {
@@ -291,11 +292,13 @@ impl ReplicaClient {
 
     /// Sends a snapshot from the offset that the receiver asks for, until it is complete or the transfer stalls.
     async fn send(&self, vote: Vote<NodeId>, snapshot: Snapshot<RegistryRaft>) -> Result<Vote<NodeId>, TransferError> {
-        let (peer, started) = (peer_name(self.id, Some(&self.peer)), Instant::now());
+        let peer = peer_name(self.id, Some(&self.peer));
+        let started = Instant::now();
         let _place = self.network.sending.acquire_permit().await;
         let Encoded { bytes, digest, .. } = *snapshot.snapshot;
         let head = Head { vote, meta: snapshot.meta, len: bytes.len() as u64, sha256: digest };
-        let (mut transfer, mut sent) = (Transfer::new(head.len), 0);
+        let mut transfer = Transfer::new(head.len);
+        let mut sent = 0;
         loop {
             let piece = transfer.next_range();
             let data = usize::try_from(piece.start).ok().zip(usize::try_from(piece.end).ok());
@@ -423,7 +426,8 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
         let is_cut = rpc.entries.len() > len_max;
         rpc.entries.truncate(len_max);
         self.peer_state.batch_limit().begin_batch(rpc.entries.len());
-        let (sent, in_time) = (Instant::now(), self.network.pace.configured_timing().heartbeat + self.round_trip());
+        let sent = Instant::now();
+        let in_time = self.network.pace.configured_timing().heartbeat + self.round_trip();
         let answer = self.call(RaftRpc::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
         if sent.elapsed() <= in_time {
             self.peer_state.batch_limit().record_timely_ack();

@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn an_acknowledged_index_outlives_the_client_but_not_the_term() {
         let peers = PeerStates::default();
-        let (first, second) = (LeaderId::new(1, 1), LeaderId::new(2, 1));
+        let first = LeaderId::new(1, 1);
+        let second = LeaderId::new(2, 1);
         peers.get(2).record_acknowledged(first, 7);
         peers.get(2).record_acknowledged(first, 5);
         assert_eq!((peers.get(2).acknowledged_index(&first), peers.get(3).acknowledged_index(&first)), (Some(7), None));

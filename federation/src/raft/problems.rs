@@ -72,7 +72,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_problem_is_reported_while_it_recurs() {
-        let (problems, only) = (ReplicationProblems::default(), |text: &str| BTreeSet::from([text.to_owned()]));
+        let problems = ReplicationProblems::default();
+        let only = |text: &str| BTreeSet::from([text.to_owned()]);
         for _ in 0..5 {
             problems.record(MessageDirection::Incoming, "us-west/gw-1", "another registry");
             tokio::time::advance(REPORTED_FOR).await;

@@ -369,7 +369,8 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
 #[tonic::async_trait]
 impl registry_server::Registry for RegistryService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        let (origin, proof) = (caller::calling_gateway(&request)?.cluster().clone(), caller::caller_state(&request));
+        let origin = caller::calling_gateway(&request)?.cluster().clone();
+        let proof = caller::caller_state(&request);
         let ProposeRequest { command, token_secret, signature } = request.into_inner();
         let command: Command = codec::read(&command)
             .map_err(|error| Status::failed_precondition(format!("the command, to the registry's leader: {error}")))?;

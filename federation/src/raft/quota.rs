@@ -94,7 +94,8 @@ fn check_quotas(registry: &Registry, origin: &ClusterName, command: &Command) ->
             }
             let exports = registry.exports();
             let known = exports.of_cluster(origin).and_then(|offered| offered.get(service));
-            let (before, size) = (known.map_or(0, |known| known.export.estimated_size()), export.estimated_size());
+            let before = known.map_or(0, |known| known.export.estimated_size());
+            let size = export.estimated_size();
             // An export that does not grow is always accepted.
             if size > before && exports.size_of(origin) - before + size > EXPORT_BYTES_PER_CLUSTER_MAX {
                 return limit("bytes of exports of one cluster", EXPORT_BYTES_PER_CLUSTER_MAX);
@@ -143,7 +144,8 @@ mod tests {
             service: format!("shop/s{number}").parse().expect("valid"),
             export: export.clone(),
         };
-        let (own, other) = ("us-east".parse().expect("valid"), "us-west".parse().expect("valid"));
+        let own = "us-east".parse().expect("valid");
+        let other = "us-west".parse().expect("valid");
         let taken = (0..50_000).find(|number| {
             let refused = check_quotas(&registry, &own, &set(*number)).is_err();
             if !refused {
@@ -193,7 +195,8 @@ mod tests {
     #[tokio::test]
     async fn a_cluster_that_writes_without_end_waits_alone() {
         let quotas = WriteQuotas::new(watch::Sender::default().subscribe());
-        let (greedy, other) = ("us-east".parse().expect("valid"), "us-west".parse().expect("valid"));
+        let greedy = "us-east".parse().expect("valid");
+        let other = "us-west".parse().expect("valid");
         let mut turns = Vec::new();
         for _ in 0..WRITES_PER_CLUSTER_MAX {
             turns.push(quotas.acquire_permit(&greedy).await);

@@ -54,7 +54,8 @@ struct ReceivedMessage<T> {
 impl RaftService {
     fn encode<T: Serialize>(&self, answer: &T, protocol: u32) -> Result<Response<RaftMessage>, Status> {
         let body = serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))?;
-        let (clock_ms, spoken) = (Some(self.clocks.local_time().0), Some(Spoken::supported().to_wire()));
+        let clock_ms = Some(self.clocks.local_time().0);
+        let spoken = Some(Spoken::supported().to_wire());
         Ok(Response::new(RaftMessage { format: protocol, body, clock_ms, spoken, ..RaftMessage::default() }))
     }
 
@@ -172,7 +173,8 @@ impl RaftService {
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let caller = caller::calling_gateway(&request)?;
-        let (quiet_for_ms, connection) = (request.get_ref().quiet_for_ms, caller::caller_state(&request));
+        let quiet_for_ms = request.get_ref().quiet_for_ms;
+        let connection = caller::caller_state(&request);
         let received: ReceivedMessage<IncomingAppend> = self.decode_checked(&caller, request.into_inner())?;
         self.check_rollback(&caller, &received).await?;
         let answer = self.raft.append_entries(received.message).await;

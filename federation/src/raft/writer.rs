@@ -171,7 +171,8 @@ async fn wait_for_leadership_loss(
 /// Takes queued writes up to the limits of a batch. Skips those whose caller has retried or given up.
 fn collect_batch(first: QueuedWrite, queue: &mut WriteQueues) -> Vec<QueuedWrite> {
     let mut batch = Vec::new();
-    let (mut next, mut len) = (Some(first), 0);
+    let mut next = Some(first);
+    let mut len = 0;
     while let Some(waiting) = next.take() {
         if !waiting.answer.is_closed() {
             len += serialized_len(&waiting.entry);

@@ -58,7 +58,8 @@ pub(crate) fn check_sender(caller: &SpiffeId, claimed: NodeId, member: Option<&R
     if same_gateway && caller.trust_domain.cluster == member.cluster {
         return Ok(());
     }
-    let (cluster, gateway) = (&member.cluster, &member.gateway);
+    let cluster = &member.cluster;
+    let gateway = &member.gateway;
     Err(Status::permission_denied(format!("node {claimed} is gateway {gateway} of {cluster}, not {caller}")))
 }
 
@@ -77,7 +78,8 @@ mod tests {
     use super::*;
 
     fn member(cluster: &str, gateway: &str) -> RaftPeer {
-        let (cluster, gateway) = (cluster.parse().expect("valid"), gateway.parse().expect("valid"));
+        let cluster = cluster.parse().expect("valid");
+        let gateway = gateway.parse().expect("valid");
         RaftPeer(Some(PeerAddress { cluster, gateway, east_west: ([10, 0, 0, 1], 15_443).into() }))
     }
 

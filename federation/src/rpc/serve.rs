@@ -205,7 +205,8 @@ mod tests {
 
     /// Gateways of one federation.
     fn gateways() -> [LiveIdentity; 2] {
-        let (domain, now) = ("acme.mesh".parse::<FederationDomain>().expect("valid"), SystemTime::now());
+        let domain = "acme.mesh".parse::<FederationDomain>().expect("valid");
+        let now = SystemTime::now();
         let root = RootAuthority::create(&domain, now).expect("a root");
         ["us-east", "us-west"].map(|cluster| {
             let trust_domain = domain.trust_domain(&cluster.parse().expect("valid"));

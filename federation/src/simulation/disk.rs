@@ -153,7 +153,8 @@ fn overlay(out: &mut [u8], offset: u64, at: u64, bytes: &[u8]) {
     let end = (offset + out.len() as u64).min(at + bytes.len() as u64);
     let start = offset.max(at);
     if start < end {
-        let (into, from) = (to_index(start - offset), to_index(start - at));
+        let into = to_index(start - offset);
+        let from = to_index(start - at);
         let len = to_index(end - start);
         out[into..into + len].copy_from_slice(&bytes[from..from + len]);
     }

@@ -224,8 +224,10 @@ pub(super) fn signed() -> LogEntry {
 /// Returns a log entry with the commands of protocol 5, including each kind of change that is merged when a gateway
 /// rejoins after a takeover.
 pub(super) fn protocol_5_entry() -> LogEntry {
-    let (west, node) = (|| valid::<ClusterName>("us-west"), fixture::member("us-west", "us-west-1", 2));
-    let (token, mut vips) = (TokenId::from_random([1; 8]), VipTable::default());
+    let west = || valid::<ClusterName>("us-west");
+    let node = fixture::member("us-west", "us-west-1", 2);
+    let token = TokenId::from_random([1; 8]);
+    let mut vips = VipTable::default();
     vips.assign(&valid("shop/reviews"));
     let changes = vec![
         CarriedChange::Fence(west(), "stolen".to_owned()),
@@ -247,7 +249,8 @@ pub(super) fn protocol_5_entry() -> LogEntry {
 
 /// An entry with the commands of protocol 6.
 pub(super) fn protocol_6_entry() -> LogEntry {
-    let (west, blob) = (|| valid::<ClusterName>("us-west"), || Blob(vec![0xab; 3]));
+    let west = || valid::<ClusterName>("us-west");
+    let blob = || Blob(vec![0xab; 3]);
     let terms = MembershipTerms { region: Some(valid("eu")), may_be_off: true, is_named: true };
     let request = Readmission {
         node: 2,

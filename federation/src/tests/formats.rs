@@ -51,7 +51,8 @@ fn assert_fixture(name: &str, written: &[u8]) {
         fs::write(path(name), written).expect("written");
     }
     let fixture = fixture(name);
-    let (fixture, written) = (String::from_utf8_lossy(&fixture), String::from_utf8_lossy(written));
+    let fixture = String::from_utf8_lossy(&fixture);
+    let written = String::from_utf8_lossy(written);
     assert_eq!(fixture, written, "the format of {name} has changed: see the module's documentation");
 }
 
@@ -67,7 +68,8 @@ impl Dump {
         let database = Database::open(path).expect("opens");
         let transaction = database.begin_read().expect("begins");
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
-        let (log, meta) = (transaction.open_table(LOG).expect("there"), transaction.open_table(META).expect("there"));
+        let log = transaction.open_table(LOG).expect("there");
+        let meta = transaction.open_table(META).expect("there");
         let log = log.iter().expect("rows").map(|row| row.expect("a row"));
         let meta = meta.iter().expect("rows").map(|row| row.expect("a row"));
         Self {

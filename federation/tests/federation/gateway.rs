@@ -85,7 +85,8 @@ impl Gateway {
         let credentials = &member.credentials;
         identity.set_credentials(credentials.chain(), credentials.key().clone()).expect("fits");
         identity.set_trust(TrustBundle::new(member.name.federation.clone(), member.roots.clone()).expect("one root"));
-        let (stop, ahead) = (CancellationToken::new(), Arc::<AtomicU64>::default());
+        let stop = CancellationToken::new();
+        let ahead = Arc::<AtomicU64>::default();
         let offset = ahead.clone();
         let clocks = Clocks::new(move || SystemTime::now() + Duration::from_secs(offset.load(Ordering::Relaxed)));
         let options = ReplicaOptions { timing, voting: VOTING, clocks, ..ReplicaOptions::default() };
@@ -97,12 +98,16 @@ impl Gateway {
         let joins = serve::start(replica.join_services(), serve::RpcLimits::JOINING_GATEWAYS, &tasks, stop.clone());
         let join_sni = member.name.federation.join_sni();
         let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::Optional, &[b"h2"]));
-        let (stopped, trust) = (stop.clone(), identity.clone());
+        let stopped = stop.clone();
+        let trust = identity.clone();
         let accepting = async move {
             loop {
                 let Ok((stream, from)) = listener.accept().await else { return };
-                let (acceptor, identity) = (acceptor.clone(), identity.clone());
-                let (gateways, joins, join_sni) = (gateways.clone(), joins.clone(), join_sni.clone());
+                let acceptor = acceptor.clone();
+                let identity = identity.clone();
+                let gateways = gateways.clone();
+                let joins = joins.clone();
+                let join_sni = join_sni.clone();
                 // As in a gateway's listener: without `TCP_NODELAY`, a response may wait 40 ms for an ACK.
                 if stream.set_nodelay(true).is_err() {
                     continue;

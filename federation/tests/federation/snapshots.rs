@@ -63,7 +63,8 @@ async fn founder_with_many_exports() -> (Place, Gateway) {
     println!("the registry has {} bytes as JSON", value.to_string().len());
     let registry: Registry = serde_json::from_value(value).expect("a registry");
     assert_eq!(registry.exports().len(), EXPORTS);
-    let (cluster, gateway) = (place.name.cluster.clone(), place.name.gateway.clone());
+    let cluster = place.name.cluster.clone();
+    let gateway = place.name.gateway.clone();
     let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: place.name.east_west }));
     let id = random_digest().expect("drawn");
     store::seed_from_registry(&place.data().registry_path(), id, member.node, peer, &registry).expect("seeded");
@@ -118,7 +119,8 @@ impl Link {
         let counted = inward.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (mut cuts, counted) = (cuts.clone(), counted.clone());
+                let mut cuts = cuts.clone();
+                let counted = counted.clone();
                 cuts.mark_unchanged();
                 tokio::spawn(async move {
                     tokio::select! {
@@ -134,7 +136,8 @@ impl Link {
 
 async fn carry(outer: TcpStream, to: SocketAddr, counted: Arc<AtomicU64>) {
     let Ok(inner) = TcpStream::connect(to).await else { return };
-    let ((mut from, mut back), (mut answers, mut on)) = (outer.into_split(), inner.into_split());
+    let (mut from, mut back) = outer.into_split();
+    let (mut answers, mut on) = inner.into_split();
     let inwards = async move {
         let mut buffer = vec![0; 16 << 10];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
@@ -160,7 +163,8 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
     let token = east.mint(&place, Duration::from_secs(60)).await;
     let member =
         member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
-    let (started, west) = (Instant::now(), Gateway::run(member, listener).await);
+    let started = Instant::now();
+    let west = Gateway::run(member, listener).await;
 
     let len = serde_json::to_vec(&*east.handle.registry().borrow()).expect("serializable").len() as u64;
     for part in 1..=5 {
@@ -169,7 +173,8 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
         link.cut.send_replace(());
     }
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;
-    let (took, sent) = (started.elapsed(), link.inward.load(Ordering::Relaxed));
+    let took = started.elapsed();
+    let sent = link.inward.load(Ordering::Relaxed);
     println!("{len} bytes of registry through a link that was cut five times: {sent} bytes sent in {took:?}");
     assert!(sent < len + len / 3, "{sent} bytes were sent for {len}: it starts over");
     assert!(took.as_secs_f64() > len as f64 / SNAPSHOT_RATE_DEFAULT.get() as f64, "{took:?}: faster than the pace");

@@ -15,7 +15,8 @@ fn spoken(earliest: u32, latest: u32) -> Option<Spoken> {
 
 /// A client of `from` to `to`.
 fn client(from: &Gateway, to: &Gateway) -> RaftClient<tonic::transport::Channel> {
-    let (registry, node) = (to.handle.registry().borrow().clone(), to.handle.status().borrow().node);
+    let registry = to.handle.registry().borrow().clone();
+    let node = to.handle.status().borrow().node;
     RaftClient::new(from.handle.dialer().channel(&PeerAddress::from(&registry.nodes()[&node])))
 }
 
@@ -80,7 +81,9 @@ async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
     })
     .await;
     let before = west.handle.registry().borrow().clone();
-    let (term, last) = (west.handle.status().borrow().term, west.handle.status().borrow().last_log);
+    let status = west.handle.status().borrow().clone();
+    let term = status.term;
+    let last = status.last_log;
 
     let id = |index: u64| json!({"leader_id": {"term": term, "node_id": 1}, "index": index});
     let command = json!({"kind": "hibernate", "cluster": "us-west"});

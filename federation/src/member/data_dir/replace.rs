@@ -46,7 +46,8 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn adopt_next_membership(&self) -> Result<(), DataDirError> {
-        let (next, replaced) = (Self { path: self.path.join(NEXT_MEMBERSHIP_DIR) }, self.path.join(OLD_MEMBERSHIP_DIR));
+        let next = Self { path: self.path.join(NEXT_MEMBERSHIP_DIR) };
+        let replaced = self.path.join(OLD_MEMBERSHIP_DIR);
         if !next.node_file().exists() {
             return Ok(());
         }

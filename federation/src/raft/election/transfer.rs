@@ -101,7 +101,8 @@ impl Election {
         if !metrics.state.is_leader() {
             return Err(NotHandedOver::DoesNotLead);
         }
-        let (own, voters) = (metrics.id, voters(&metrics));
+        let own = metrics.id;
+        let voters = voters(&metrics);
         if voters.iter().all(|voter| *voter == own) {
             return Err(NotHandedOver::NoSuccessor);
         }

@@ -170,7 +170,9 @@ mod tests {
         snapshot: &[u8],
         mut lost: impl FnMut(usize) -> Option<bool>,
     ) -> (Option<Encoded>, usize) {
-        let (head, mut sent, mut exchanges) = (head(snapshot), 0, 0);
+        let head = head(snapshot);
+        let mut sent = 0;
+        let mut exchanges = 0;
         // A new transfer, as by another leader or the same one, starts each time that this one gives up.
         let mut transfer = Transfer::new(head.len);
         loop {
@@ -206,7 +208,8 @@ mod tests {
     #[test]
     fn a_sender_that_starts_anew_after_every_piece_still_gets_to_the_end() {
         let snapshot = bytes(5 * PIECE_LEN, 0);
-        let (mut receiving, head) = (Receiving::default(), head(&bytes(5 * PIECE_LEN, 0)));
+        let mut receiving = Receiving::default();
+        let head = head(&bytes(5 * PIECE_LEN, 0));
         let mut pieces = 0;
         let whole = loop {
             let mut transfer = Transfer::new(head.len);
@@ -223,7 +226,8 @@ mod tests {
 
     #[test]
     fn holes_and_repetitions_change_nothing() {
-        let (snapshot, mut receiving) = (bytes(100, 0), Receiving::default());
+        let snapshot = bytes(100, 0);
+        let mut receiving = Receiving::default();
         let head = head(&snapshot);
         assert_eq!(next(&mut receiving, &head, 10, &snapshot[10..20]), 0, "a hole at the beginning");
         assert_eq!(next(&mut receiving, &head, 0, &snapshot[..30]), 30);
@@ -236,7 +240,8 @@ mod tests {
 
     #[test]
     fn bytes_that_are_not_the_snapshots_are_dropped_and_it_starts_over() {
-        let (snapshot, mut receiving) = (bytes(100, 0), Receiving::default());
+        let snapshot = bytes(100, 0);
+        let mut receiving = Receiving::default();
         let head = head(&snapshot);
         let mut damaged = snapshot.clone();
         damaged[40] ^= 1;
@@ -251,7 +256,9 @@ mod tests {
 
     #[test]
     fn a_new_snapshot_replaces_a_partial_one() {
-        let (one, other, mut receiving) = (bytes(100, 0), bytes(100, 1), Receiving::default());
+        let one = bytes(100, 0);
+        let other = bytes(100, 1);
+        let mut receiving = Receiving::default();
         assert_eq!(next(&mut receiving, &head(&one), 0, &one[..60]), 60);
         assert_eq!(next(&mut receiving, &head(&other), 60, &other[60..70]), 0, "nothing of it is here");
         assert_eq!(next(&mut receiving, &head(&other), 0, &other[..10]), 10);

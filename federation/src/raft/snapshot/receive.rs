@@ -90,7 +90,8 @@ async fn install_snapshot(
     head: Head,
     whole: Unchecked,
 ) -> Result<ChunkResponse, Status> {
-    let (digest, len) = (head.sha256, head.len);
+    let digest = head.sha256;
+    let len = head.len;
     let snapshot = match disk.run(move || open(&head, whole).map(|encoded| (head, encoded))).await {
         Ok(Ok((head, encoded))) => (head.vote, Snapshot { meta: head.meta, snapshot: Box::new(encoded) }),
         Ok(Err(why)) => {

@@ -59,7 +59,8 @@ impl Transfer {
         }
         let asked = self.next.replace(next).is_none();
         if next > self.furthest {
-            (self.furthest, self.setbacks) = (next, 0);
+            self.furthest = next;
+            self.setbacks = 0;
             return Ok(());
         }
         // The response to a probe never counts as a setback: the failure before it already did.

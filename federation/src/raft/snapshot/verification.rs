@@ -134,7 +134,8 @@ impl SnapshotVerifier {
         if is_accepted {
             return Ok(());
         }
-        let (leader, last) = (caller.name(), head.meta.last_log_id.index().unwrap_or_default());
+        let leader = caller.name();
+        let last = head.meta.last_log_id.index().unwrap_or_default();
         let what =
             format!("other clusters do not have the snapshot of the registry that {leader} sends, up to entry {last}");
         tracing::warn!("{what}");

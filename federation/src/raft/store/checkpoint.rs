@@ -48,9 +48,10 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) async fn write(&self) {
+        let file = self.file.clone();
         // Read `applied` first: the state machine schedules a snapshot before it publishes the snapshot's last entry as
         // applied.
-        let (file, image) = (self.file.clone(), self.applied.borrow().to_image());
+        let image = self.applied.borrow().to_image();
         let due = self.next_snapshot.borrow().meta.last_log_id;
         let write = move || -> Result<(), StoreFileError> {
             // Skip the checkpoint while a snapshot is pending: only a log replay can recreate the state for that

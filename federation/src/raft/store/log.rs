@@ -115,7 +115,8 @@ pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> R
     let is_contiguous = index_range(file)?.is_none_or(|(first, _)| first <= snapshot.next_index());
     let last = last_row(file)?.filter(|_| is_contiguous).or(snapshot);
     let committed = last_committed(file)?.filter(|committed| Some(committed.index) <= last.index()).or(snapshot);
-    let (purged, committed) = (serde_json::to_vec(&snapshot)?, serde_json::to_vec(&committed)?);
+    let purged = serde_json::to_vec(&snapshot)?;
+    let committed = serde_json::to_vec(&committed)?;
     file.write(|transaction| {
         let mut meta = transaction.open_table(META)?;
         match snapshot {
@@ -148,7 +149,8 @@ pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Ve
 fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, StoreFileError> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
-    let (mut entries, mut len) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut len = 0;
     for row in log.range(range).map_err(redb::Error::from)? {
         let (_, value) = row.map_err(redb::Error::from)?;
         len += value.value().len();
@@ -170,7 +172,8 @@ pub(super) fn last_committed(file: &File) -> Result<Option<LogId>, StoreFileErro
 fn index_range(file: &File) -> Result<Option<(u64, u64)>, StoreFileError> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
-    let (first, last) = (log.first().map_err(redb::Error::from)?, log.last().map_err(redb::Error::from)?);
+    let first = log.first().map_err(redb::Error::from)?;
+    let last = log.last().map_err(redb::Error::from)?;
     Ok(first.zip(last).map(|((first, _), (last, _))| (first.value(), last.value())))
 }
 
@@ -219,7 +222,8 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError> {
-        let (file, vote) = (self.file.clone(), *vote);
+        let file = self.file.clone();
+        let vote = *vote;
         off_thread(&self.file.disk, ErrorSubject::Vote, ErrorVerb::Write, move || file.put(VOTE, &vote)).await
     }
 

@@ -111,7 +111,8 @@ impl StateMachine {
         let before = registry.revision();
         let mut results = Vec::new();
         for entry in entries {
-            let (index, was_signed) = (entry.log_id.index, registry.requires_signatures());
+            let index = entry.log_id.index;
+            let was_signed = registry.requires_signatures();
             last = Some(entry.log_id);
             let mut is_return = false;
             results.push(match entry.payload {
@@ -190,7 +191,8 @@ impl RaftSnapshotBuilder<RegistryRaft> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RegistryRaft>, StorageError> {
         let image = self.image.clone();
         let encode = move || Ok(Encoded::from_image(&image)?);
-        let (subject, verb) = (ErrorSubject::Snapshot(None), ErrorVerb::Write);
+        let subject = ErrorSubject::Snapshot(None);
+        let verb = ErrorVerb::Write;
         let encoded = off_thread(self.snapshots.disk(), subject, verb, encode).await?;
         let meta = self.image.meta.clone();
         self.snapshots.write(meta.clone(), encoded.clone()).await?;
@@ -236,7 +238,8 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
             };
             Ok((registry, snapshot))
         };
-        let (subject, verb) = (ErrorSubject::Snapshot(None), ErrorVerb::Write);
+        let subject = ErrorSubject::Snapshot(None);
+        let verb = ErrorVerb::Write;
         let (registry, snapshot) = off_thread(self.snapshots.disk(), subject, verb, read).await?;
         self.snapshots.write(meta.clone(), *snapshot).await?;
         self.install_image(SnapshotImage { meta: meta.clone(), registry });

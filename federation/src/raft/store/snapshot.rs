@@ -118,7 +118,9 @@ impl Writing {
             *place += 1;
             return Ok(false);
         }
-        let (generation, len, sha256) = (*generation, encoded.bytes.len() as u64, encoded.digest);
+        let generation = *generation;
+        let len = encoded.bytes.len() as u64;
+        let sha256 = encoded.digest;
         let record = serde_json::to_vec(&SnapshotRecord { generation, len, sha256, meta: meta.clone() })?;
         file.write(|transaction| {
             transaction.open_table(META)?.insert(SNAPSHOT, record.as_slice())?;
@@ -151,7 +153,8 @@ impl SnapshotFile {
         encoded: Encoded,
     ) -> Result<(), StorageError> {
         let _alone = self.writing.lock().await;
-        let (file, known) = (self.file.clone(), (encoded.digest, Arc::downgrade(&encoded.bytes)));
+        let file = self.file.clone();
+        let known = (encoded.digest, Arc::downgrade(&encoded.bytes));
         let last = meta.last_log_id;
         let Some(mut writing) = self.run_blocking(move || Writing::begin(file, meta, encoded)).await? else {
             return Ok(());
