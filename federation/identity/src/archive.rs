@@ -236,7 +236,8 @@ impl<R: Read> ArchiveReader<R> {
         (&mut self.source).take(wanted).read_to_end(&mut self.buffer)?;
         let last = self.buffer.len() <= SEALED_CHUNK_LEN;
         let sealed = self.buffer.len().min(SEALED_CHUNK_LEN);
-        (self.given, self.opened) = (0, 0);
+        self.given = 0;
+        self.opened = 0;
         self.opened = self.cipher.open(&mut self.buffer[..sealed], last)?;
         // Set only after decryption succeeded, so that a damaged archive fails again instead of reporting EOF.
         self.ended = last;
@@ -293,7 +294,8 @@ mod tests {
 
     #[test]
     fn an_archive_that_was_cut_lengthened_or_put_together_anew_is_refused() {
-        let (key, other) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
+        let key = OpeningKey::generate().expect("made");
+        let other = OpeningKey::generate().expect("made");
         let archive = sealed(&key, &[7; 3 * CHUNK_LEN]);
         assert_eq!(refusal(&other, &archive), ArchiveError::NotOurs);
         assert_eq!(refusal(&key, b"something else"), ArchiveError::NotAnArchive);

@@ -31,7 +31,8 @@ pub fn check_issued(
     now: SystemTime,
 ) -> Result<NodeCertificates, IdentityError> {
     let flawed = |role: &'static str| move |reason: String| IdentityError::Certificate { role, reason };
-    let (gateway, cluster) = (flawed("gateway"), flawed("cluster"));
+    let gateway = flawed("gateway");
+    let cluster = flawed("cluster");
     let trust = TrustBundle::new(federation.clone(), vec![root.to_vec()])?;
     let chain = [CertificateDer::from(certificates.gateway.0.as_slice())];
     let verified = trust.verify(&chain, PeerUsage::Server, now).map_err(|error| gateway(error.to_string()))?;
@@ -99,7 +100,8 @@ mod tests {
 
     impl Case {
         fn new() -> Self {
-            let (federation, requests) = (TestFederation::found(), requests());
+            let federation = TestFederation::found();
+            let requests = requests();
             let good = federation.root.certify(&requests, &id(EAST), HOUR, federation.now).expect("signed");
             Self { federation, requests, good }
         }

@@ -122,7 +122,8 @@ impl PrivateKey {
 
     pub(crate) fn csr_with_sans(&self, names: Vec<rcgen::SanType>) -> Result<Vec<u8>, IdentityError> {
         let mut params = CertificateParams::default();
-        (params.distinguished_name, params.subject_alt_names) = (DistinguishedName::new(), names);
+        params.distinguished_name = DistinguishedName::new();
+        params.subject_alt_names = names;
         let request = params.serialize_request(self.material()).map_err(|_| IdentityError::Crypto("signing"))?;
         Ok(request.der().to_vec())
     }

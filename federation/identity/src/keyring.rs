@@ -50,7 +50,8 @@ impl GatewayKeys {
     /// When a file operation fails, or an existing key file is unusable.
     pub fn load_or_generate(dir: &Path) -> Result<Self, IdentityError> {
         file::create_dir(dir)?;
-        let (gateway, cluster) = (dir.join(GATEWAY_KEY), dir.join(CLUSTER_KEY));
+        let gateway = dir.join(GATEWAY_KEY);
+        let cluster = dir.join(CLUSTER_KEY);
         let load = |path: &Path| {
             if path.exists() {
                 return PrivateKey::load(path);
@@ -117,9 +118,10 @@ impl GatewayCredentials {
     /// When a file is missing, unreadable, or does not belong to the others.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         let read = |name: &str| file::read_certificate(&dir.join(name)).map(|der| der.to_vec());
-        let (gateway, intermediate) = (read(GATEWAY_CERTIFICATE)?, read(CLUSTER_CERTIFICATE)?);
-        let (gateway_key, authority) =
-            (PrivateKey::load(&dir.join(GATEWAY_KEY))?, PrivateKey::load(&dir.join(CLUSTER_KEY))?);
+        let gateway = read(GATEWAY_CERTIFICATE)?;
+        let intermediate = read(CLUSTER_CERTIFICATE)?;
+        let gateway_key = PrivateKey::load(&dir.join(GATEWAY_KEY))?;
+        let authority = PrivateKey::load(&dir.join(CLUSTER_KEY))?;
         Self::new(GatewayKeys { gateway: gateway_key, authority }, gateway, intermediate)
     }
 

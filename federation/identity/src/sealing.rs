@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn only_the_addressee_opens_an_envelope_and_only_for_what_it_is() {
-        let (ours, theirs) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
+        let ours = OpeningKey::generate().expect("made");
+        let theirs = OpeningKey::generate().expect("made");
         let envelope = seal(&ours.public(), b"secret", b"for node 1").expect("sealed");
         assert_eq!(ours.open(&envelope, b"for node 1").expect("opens").as_slice(), b"secret");
         assert!(matches!(ours.open(&envelope, b"for node 2"), Err(IdentityError::Envelope)));

@@ -53,7 +53,8 @@ impl StoredIdentity {
         }
         let roots = chain.split_off(CHAIN_LEN);
         let leaf = certificate::parse(&chain[0]).map_err(|_| content())?;
-        let (id, voucher) = (certificate::spiffe_id(&leaf).map_err(|_| content())?, certificate::voucher(&leaf));
+        let id = certificate::spiffe_id(&leaf).map_err(|_| content())?;
+        let voucher = certificate::voucher(&leaf);
         Ok(Some(Self { id, voucher, key, chain, roots }))
     }
 }
@@ -93,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_stored_identity_can_be_restored_and_only_its_owner_can_read_it() {
-        let (dir, federation) = (tempfile::tempdir().expect("a directory"), TestFederation::found());
+        let dir = tempfile::tempdir().expect("a directory");
+        let federation = TestFederation::found();
         let path = dir.path().join("identity.pem");
         assert!(StoredIdentity::load(&path).expect("readable").is_none());
         let live = federation.live("spiffe://us-east.acme.mesh/ns/shop/sa/reviews");

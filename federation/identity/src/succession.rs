@@ -83,11 +83,12 @@ mod tests {
 
     #[test]
     fn succession_must_be_signed_by_known_root_or_administrator_gateway() {
-        let (federation, long_ago) =
-            (&"acme.mesh".parse().expect("valid"), SystemTime::now() - Duration::from_secs(9_999));
+        let federation = &"acme.mesh".parse().expect("valid");
+        let long_ago = SystemTime::now() - Duration::from_secs(9_999);
         let [first, second, third, foreign] =
             [(); 4].map(|()| RootAuthority::create(federation, long_ago).expect("a root"));
-        let (key, east) = (PrivateKey::generate().expect("a key"), "us-east".parse().expect("valid"));
+        let key = PrivateKey::generate().expect("a key");
+        let east = "us-east".parse().expect("valid");
         let by_gateway = |root: &RootAuthority, cluster: &str| {
             let id: SpiffeId = format!("spiffe://{cluster}.acme.mesh/gateway/gw-1").parse().expect("valid");
             let expired =

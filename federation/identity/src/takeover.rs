@@ -36,7 +36,8 @@ mod tests {
     #[test]
     fn the_signature_covers_every_field_and_needs_the_named_root() {
         let [root, other] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
-        let (federation, cluster) = ("acme.mesh".parse().expect("valid"), "us-west".parse().expect("valid"));
+        let federation = "acme.mesh".parse().expect("valid");
+        let cluster = "us-west".parse().expect("valid");
         let takeover = Takeover {
             federation,
             cluster,

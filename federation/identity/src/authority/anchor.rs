@@ -98,7 +98,8 @@ mod tests {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        (params.not_before, params.not_after) = (from.into(), to.into());
+        params.not_before = from.into();
+        params.not_after = to.into();
         change(&mut params);
         params.self_signed(key).expect("signed").der().to_vec()
     }
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn an_authority_over_authorities_that_lasts_is_accepted_and_nothing_else() {
-        let (now, key) = (SystemTime::now(), KeyPair::generate().expect("made"));
+        let now = SystemTime::now();
+        let key = KeyPair::generate().expect("made");
         let until = now + 2 * ROOT_VALIDITY_LEFT_MIN;
         let good = RootCertificate::new(authority(&key, now - DAY, until, |_| {}), &federation_domain(), now);
         let good = good.expect("accepted");
@@ -135,7 +137,8 @@ mod tests {
 
     #[test]
     fn only_a_generated_root_names_its_federation() {
-        let (now, other) = (SystemTime::now(), "other.mesh".parse().expect("valid"));
+        let now = SystemTime::now();
+        let other = "other.mesh".parse().expect("valid");
         let made = RootAuthority::create(&federation_domain(), now).expect("made");
         assert!(!made.is_made_for_another());
         let dir = tempfile::tempdir().expect("a directory");
@@ -153,7 +156,8 @@ mod tests {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        (params.not_before, params.not_after) = ((now - DAY).into(), (now + DAY).into());
+        params.not_before = (now - DAY).into();
+        params.not_after = (now + DAY).into();
         params.self_signed(key.material()).expect("signed").der().to_vec()
     }
 }

@@ -88,7 +88,8 @@ impl ClusterAuthority {
         now: SystemTime,
     ) -> Result<Vec<Vec<u8>>, IdentityError> {
         if id.trust_domain != self.trust_domain {
-            let (id, trust_domain) = (id.clone(), self.trust_domain.clone());
+            let id = id.clone();
+            let trust_domain = self.trust_domain.clone();
             return Err(IdentityError::OutsideTrustDomain { id, trust_domain });
         }
         if !matches!(id.principal, Principal::Workload(_)) {

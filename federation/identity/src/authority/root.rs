@@ -205,7 +205,8 @@ impl RootAuthority {
         let end = |der: &[u8]| certificate::parse(der).map(|parsed| ValidityPeriod::of(&parsed).not_after);
         let unreadable = |_| IdentityError::Crypto("reading a certificate");
         let not_after = end(&gateway).and_then(|one| Ok(one.min(end(&intermediate)?))).map_err(unreadable)?;
-        let (gateway, intermediate) = (gateway.into(), intermediate.into());
+        let gateway = gateway.into();
+        let intermediate = intermediate.into();
         Ok(NodeCertificates { gateway, intermediate, root: self.digest(), not_after: not_after.into() })
     }
 
@@ -283,7 +284,8 @@ impl RootAuthority {
         if domain.federation == self.federation {
             return Ok(());
         }
-        let (trust_domain, federation) = (domain.clone(), self.federation.clone());
+        let trust_domain = domain.clone();
+        let federation = self.federation.clone();
         Err(IdentityError::OutsideFederation { trust_domain, federation })
     }
 }

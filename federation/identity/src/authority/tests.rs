@@ -59,7 +59,8 @@ fn an_intermediate_is_bound_to_its_trust_domain() {
 #[test]
 fn a_leaf_records_its_token_in_exactly_one_form() {
     let federation = TestFederation::found();
-    let (east, token) = (federation.cluster("us-east"), TokenId::from_random([0xab; 8]));
+    let east = federation.cluster("us-east");
+    let token = TokenId::from_random([0xab; 8]);
     let key = PrivateKey::generate().expect("generated");
     let csr = key.csr().expect("requested");
     for voucher in [Some(&token), None] {
@@ -108,7 +109,8 @@ fn serial_numbers_do_not_repeat() {
         let chain = east.sign(&csr, &id(REVIEWS), None, HOUR, federation.now).expect("signed");
         parse(&chain[0]).raw_serial().to_vec()
     };
-    let (first, second) = (serial(), serial());
+    let first = serial();
+    let second = serial();
     assert_ne!(first, second);
     assert_eq!(first.len(), SERIAL_LEN);
 }
@@ -183,7 +185,8 @@ fn a_root_survives_on_disk_and_keeps_its_key_private() {
 fn a_sealed_root_opens_only_for_the_gateway_that_it_was_sealed_to() {
     use isthmus_model::registry::trust::{Custody, Envelopes, Root};
     let federation = TestFederation::found();
-    let (first, second) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
+    let first = OpeningKey::generate().expect("made");
+    let second = OpeningKey::generate().expect("made");
     let envelope = federation.root.seal(1, &first.public()).expect("sealed");
     let root = |key, node, envelope| Root {
         certificate: federation.root.certificate().to_vec().into(),
@@ -207,8 +210,10 @@ fn a_sealed_root_opens_only_for_the_gateway_that_it_was_sealed_to() {
 fn a_gateways_credentials_are_replaced_whole_and_a_crash_in_between_is_made_good() {
     let federation = TestFederation::found();
     let dir = tempfile::tempdir().expect("a directory");
-    let (next, current) = (dir.path().join("identity.next"), dir.path().join("identity"));
-    let (first, second) = (certified(&federation), certified(&federation));
+    let next = dir.path().join("identity.next");
+    let current = dir.path().join("identity");
+    let first = certified(&federation);
+    let second = certified(&federation);
     first.install(&next, &current).expect("installed");
     let load = || GatewayCredentials::load(&current).expect("loaded");
     assert_eq!(load().chain(), first.chain());

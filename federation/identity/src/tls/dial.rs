@@ -217,9 +217,11 @@ where
     C: Future<Output = io::Result<S>>,
     H: Future<Output = io::Result<T>>,
 {
-    let (began, mut attempts) = (Instant::now(), Vec::<DialAttempt<A, C, H>>::new());
+    let began = Instant::now();
+    let mut attempts = Vec::<DialAttempt<A, C, H>>::new();
     while began.elapsed() < overall_timeout(&attempts) {
-        let (now, deadline) = (Instant::now(), began + overall_timeout(&attempts));
+        let now = Instant::now();
+        let deadline = began + overall_timeout(&attempts);
         let look_at = match next_attempt(candidates(), &attempts, began) {
             Some(((at, segments), way)) if at <= now => {
                 let stage = DialStage::Connecting(Box::pin(connect(way.address.clone(), segments)));
@@ -313,7 +315,8 @@ pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::
     candidates: Vec<DialCandidate<A>>,
     connect: impl Fn(A) -> C,
 ) -> io::Result<S> {
-    let (connect, handshake) = (|address, _| connect(address), |socket| std::future::ready(Ok(socket)));
+    let connect = |address, _| connect(address);
+    let handshake = |socket| std::future::ready(Ok(socket));
     Ok(dial(|| candidates.clone(), connect, handshake, &ConnectRtt::new()).await?.0)
 }
 
@@ -382,7 +385,8 @@ mod tests {
             let [ways, fates, attempts, result] = row.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
                 panic!("{row}")
             };
-            let (start, begun) = (Instant::now(), RefCell::new(Vec::new()));
+            let start = Instant::now();
+            let begun = RefCell::new(Vec::new());
             let fate = |number: usize, step| {
                 fates.split(' ').take(number + 1).last().and_then(|fate| fate.split('/').nth(step)).expect("a fate")
             };
@@ -393,7 +397,8 @@ mod tests {
             };
             let ways = || ways.chars().filter(|name| *name != 'z' || start.elapsed().as_secs() >= 6).map(way).collect();
             let connect = |name, segments| {
-                let (number, mark) = (begun.borrow().len(), if segments == Segments::Small { "s" } else { "" });
+                let number = begun.borrow().len();
+                let mark = if segments == Segments::Small { "s" } else { "" };
                 begun.borrow_mut().push(format!("{name}{}{mark}", start.elapsed().as_millis()));
                 simulate_step(fate(number, 0), number)
             };

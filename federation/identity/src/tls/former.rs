@@ -41,7 +41,8 @@ impl FormerIdentity {
         if !signed || domain != id.trust_domain || !matches!(id.principal, Principal::Workload(_)) {
             return Err(VerifyError::WrongIssuer);
         }
-        let (issuer, window) = (certificate::key_digest(&issuer), ValidityPeriod::of(&leaf));
+        let issuer = certificate::key_digest(&issuer);
+        let window = ValidityPeriod::of(&leaf);
         Ok(Self { id, issuer, window, voucher: certificate::voucher(&leaf) })
     }
 

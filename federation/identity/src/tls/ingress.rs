@@ -116,7 +116,8 @@ impl IngressTls {
             let element = format!(";{key}={}", escaped(value, |byte| !b"\"\\;,= ".contains(&byte)));
             names.extend(Some(element).filter(|element| names.len() + element.len() < DESCRIPTION_LEN_MAX / 2));
         }
-        let (hash, pem) = (HEXLOWER.encode(&sha256(leaf).0), certificate_pem(leaf));
+        let hash = HEXLOWER.encode(&sha256(leaf).0);
+        let pem = certificate_pem(leaf);
         let whole = format!(
             "Hash={hash};Cert=\"{}\";{names}",
             escaped(&pem, |byte| byte.is_ascii_alphanumeric() || byte == b'-')

@@ -61,7 +61,8 @@ impl IstioCredentials {
         }
         let uris = certificate::uris(&leaf).map_err(flawed)?;
         let domain = uris.first().and_then(|uri| uri.strip_prefix("spiffe://")?.split('/').next());
-        let (domain, window) = (domain.ok_or_else(|| flawed("it has no SPIFFE ID"))?.into(), ValidityPeriod::of(&leaf));
+        let domain = domain.ok_or_else(|| flawed("it has no SPIFFE ID"))?.into();
+        let window = ValidityPeriod::of(&leaf);
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read(last));
         let roots = Arc::new(roots);

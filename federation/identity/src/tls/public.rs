@@ -89,8 +89,11 @@ impl PublicCertificates {
         }
         files.sort();
         if files.is_empty() || files.len() > Self::MAX {
-            let (path, expected) = (directory.to_owned(), "1 to 256 certificates, each as NAME.crt with NAME.key");
-            return Err(IdentityError::FileContent { path, expected });
+            let path = directory.to_owned();
+            return Err(IdentityError::FileContent {
+                path,
+                expected: "1 to 256 certificates, each as NAME.crt with NAME.key",
+            });
         }
         let read = files.into_iter().map(|file| {
             let read = read_one(&file);
@@ -112,7 +115,8 @@ impl PublicCertificates {
         all: impl Iterator<Item = (PathBuf, Result<ServerCertificate, IdentityError>)>,
     ) -> LoadedCertificates {
         let before = self.all();
-        let (mut failed, mut shown) = (Vec::new(), Vec::new());
+        let mut failed = Vec::new();
+        let mut shown = Vec::new();
         for (file, read) in all {
             match read {
                 Ok(read) => shown.push(read),
@@ -159,7 +163,8 @@ impl fmt::Debug for PublicCertificates {
 
 fn read_one(file: &Path) -> Result<ServerCertificate, IdentityError> {
     let key_file = file.with_extension("key");
-    let (chain, key) = (read_pem(file, Secrecy::World)?, read_pem(&key_file, Secrecy::World)?);
+    let chain = read_pem(file, Secrecy::World)?;
+    let key = read_pem(&key_file, Secrecy::World)?;
     parse(file, &chain, &key_file, &key)
 }
 
@@ -179,7 +184,8 @@ fn parse(file: &Path, chain: &[u8], key_file: &Path, key: &[u8]) -> Result<Serve
     let names = last.subject_alternative_name().ok().flatten().into_iter().flat_map(|names| &names.value.general_names);
     let names = names
         .filter_map(|name| if let GeneralName::DNSName(name) = name { Some(name.to_ascii_lowercase()) } else { None });
-    let (names, mut ordered) = (Arc::new(names.collect()), vec![leaf.clone()]);
+    let names = Arc::new(names.collect());
+    let mut ordered = vec![leaf.clone()];
     // Each certificate is followed by its issuer's, which clients of TLS 1.2 may demand (RFC 5246 §7.4.2).
     while !rest.is_empty() {
         let (next, issuer) = rest.remove(rest.iter().position(|(_, one)| one.subject() == last.issuer()).unwrap_or(0));
@@ -239,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_wildcard_may_be_below_a_top_level_domain() {
-        let (directory, certificates) = (tempfile::tempdir().expect("a directory"), PublicCertificates::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let certificates = PublicCertificates::default();
         write(directory.path(), "a", &["*.org"]);
         certificates.load_directory(directory.path()).expect("read");
         assert!(certificates.covers("example.org", "other.org"));

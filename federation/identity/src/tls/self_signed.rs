@@ -29,7 +29,8 @@ impl SelfSigned {
         let failed = |_| IdentityError::Crypto("making a server certificate");
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = CertificateParams::new([host.to_owned()]).map_err(failed)?;
-        (params.not_before, params.not_after) = ((now - crate::CLOCK_SKEW).into(), (now + lifetime).into());
+        params.not_before = (now - crate::CLOCK_SKEW).into();
+        params.not_after = (now + lifetime).into();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let certificate = params.self_signed(&key).map_err(failed)?;

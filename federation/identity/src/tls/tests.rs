@@ -75,7 +75,8 @@ fn verdict(error: Option<&rustls::Error>) -> VerifyError {
 #[test]
 fn two_members_of_a_federation_know_each_other() {
     let federation = TestFederation::found();
-    let (east, west) = (federation.live(EAST), federation.live(WEST));
+    let east = federation.live(EAST);
+    let west = federation.live(WEST);
     let server = east.server_config(ClientAuth::Required, H2);
     let client = west.client_config(only(EAST), H2);
     let (client, server) = handshake(client, server).expect("genuine");
@@ -90,8 +91,10 @@ fn two_members_of_a_federation_know_each_other() {
 
 #[test]
 fn a_peer_of_another_root_is_refused_by_either_side() {
-    let (ours, theirs) = (TestFederation::found(), TestFederation::found());
-    let (east, stranger) = (ours.live(EAST), theirs.live(WEST));
+    let ours = TestFederation::found();
+    let theirs = TestFederation::found();
+    let east = ours.live(EAST);
+    let stranger = theirs.live(WEST);
     let unknown = VerifyError::UnknownRoot(federation_domain());
 
     let failed = handshake(stranger.client_config(anyone(), H2), east.server_config(ClientAuth::Required, H2));
@@ -108,7 +111,8 @@ fn a_peer_of_another_root_is_refused_by_either_side() {
 #[test]
 fn a_member_that_was_not_called_is_refused() {
     let federation = TestFederation::found();
-    let (east, west) = (federation.live(EAST), federation.live(WEST));
+    let east = federation.live(EAST);
+    let west = federation.live(WEST);
     let client = west.client_config(only("spiffe://us-east.acme.mesh/ns/shop/sa/ratings"), H2);
     let failed = handshake(client, east.server_config(ClientAuth::Required, H2)).expect_err("refused");
     assert_eq!(verdict(failed.client.as_ref()), VerifyError::Unexpected(id(EAST)));
@@ -132,8 +136,10 @@ fn a_client_without_a_certificate_passes_only_where_that_is_allowed() {
 
 #[test]
 fn an_invalid_client_certificate_passes_only_where_former_identities_are_allowed() {
-    let (federation, later) = (TestFederation::found(), TestFederation::found());
-    let (former, gateway) = (federation.live(EAST), later.live(WEST));
+    let federation = TestFederation::found();
+    let later = TestFederation::found();
+    let former = federation.live(EAST);
+    let gateway = later.live(WEST);
     // The client trusts the server, so that only the server can refuse.
     former.set_trust(later.bundle());
     let refused = handshake(former.client_config(anyone(), H2), gateway.server_config(ClientAuth::Optional, H2));
@@ -152,8 +158,10 @@ fn an_invalid_client_certificate_passes_only_where_former_identities_are_allowed
 
 #[test]
 fn a_client_that_knows_only_the_previous_root_can_request_it() {
-    let (former, present) = (TestFederation::found(), TestFederation::found());
-    let (client, gateway) = (former.live(EAST), present.live("spiffe://us-east.acme.mesh/gateway/gw-1"));
+    let former = TestFederation::found();
+    let present = TestFederation::found();
+    let client = former.live(EAST);
+    let gateway = present.live("spiffe://us-east.acme.mesh/gateway/gw-1");
     let (key, chain) = former.credentials(&id("spiffe://us-east.acme.mesh/gateway/gw-1"));
     let file = tempfile::NamedTempFile::new().expect("a file");
     let root = former.root.certificate().to_vec();
@@ -174,7 +182,8 @@ fn a_client_that_knows_only_the_previous_root_can_request_it() {
 #[test]
 fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
     let federation = TestFederation::found();
-    let (east, empty) = (federation.live(EAST), LiveIdentity::new());
+    let east = federation.live(EAST);
+    let empty = LiveIdentity::new();
     assert_eq!((empty.id(), empty.lifetime(), empty.trust().is_none()), (None, None, true));
 
     let failed = handshake(empty.client_config(anyone(), H2), east.server_config(ClientAuth::Optional, H2));
@@ -185,8 +194,10 @@ fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
 
 #[test]
 fn credentials_and_roots_are_swapped_under_living_configurations() {
-    let (old, new) = (TestFederation::found(), TestFederation::found());
-    let (east, west) = (old.live(EAST), old.live(WEST));
+    let old = TestFederation::found();
+    let new = TestFederation::found();
+    let east = old.live(EAST);
+    let west = old.live(WEST);
     let server = east.server_config(ClientAuth::Required, H2);
     let client = west.client_config(anyone(), H2);
     let (before_client, before_server) = handshake(client.clone(), server.clone()).expect("genuine");
@@ -214,8 +225,10 @@ fn credentials_and_roots_are_swapped_under_living_configurations() {
 #[test]
 fn sessions_are_not_resumed() {
     let federation = TestFederation::found();
-    let (east, west) = (federation.live(EAST), federation.live(WEST));
-    let (server, client) = (east.server_config(ClientAuth::Required, H2), west.client_config(anyone(), H2));
+    let east = federation.live(EAST);
+    let west = federation.live(WEST);
+    let server = east.server_config(ClientAuth::Required, H2);
+    let client = west.client_config(anyone(), H2);
     for _ in 0..2 {
         let (client, _) = handshake(client.clone(), server.clone()).expect("genuine");
         assert_eq!(client.handshake_kind(), Some(rustls::HandshakeKind::Full));
@@ -285,7 +298,8 @@ fn only_a_root_can_be_pinned() {
 #[test]
 fn first_contact_shows_credentials_when_there_are_some() {
     let federation = TestFederation::found();
-    let (east, west) = (federation.live(EAST), federation.live(WEST));
+    let east = federation.live(EAST);
+    let west = federation.live(WEST);
     let client = pinned_client_config(federation.root.digest(), federation_domain(), only(WEST), Some(&east), H2);
     let (_, server) = handshake(client, west.server_config(ClientAuth::Required, H2)).expect("genuine");
     assert_eq!(west.peer(&server).expect("verified").id(), &id(EAST));
@@ -313,7 +327,8 @@ fn renew(live: &LiveIdentity, federation: &TestFederation, identity: &str) {
 fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() {
     assert!(LiveIdentity::new().export_svid().is_none(), "nothing to export yet");
     let federation = TestFederation::found();
-    let (live, now) = (federation.live(EAST), std::time::SystemTime::now());
+    let live = federation.live(EAST);
+    let now = std::time::SystemTime::now();
     let exported = live.export_svid().expect("credentials");
     assert_eq!(exported.id(), &id(EAST));
     assert!(exported.is_same_as(&live.export_svid().expect("credentials")));
@@ -324,11 +339,13 @@ fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() 
     let elsewhere = LiveIdentity::new();
     elsewhere.set_trust(federation.bundle());
     elsewhere.set_credentials(exported.chain().map(<[u8]>::to_vec).collect(), key).expect("they belong together");
-    let (server, client) = (live.server_config(ClientAuth::Required, H2), elsewhere.client_config(only(EAST), H2));
+    let server = live.server_config(ClientAuth::Required, H2);
+    let client = elsewhere.client_config(only(EAST), H2);
     handshake(client, server).expect("genuine");
 
     // A renewed certificate for the same identity is a different SVID.
-    let (cluster, key) = (federation.cluster("us-east"), PrivateKey::generate().expect("generated"));
+    let cluster = federation.cluster("us-east");
+    let key = PrivateKey::generate().expect("generated");
     let chain = cluster.sign(&key.csr().expect("requested"), &id(EAST), None, HOUR, now).expect("signed");
     live.set_credentials(chain, key).expect("credentials");
     let renewed = live.export_svid().expect("credentials");

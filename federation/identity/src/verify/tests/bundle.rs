@@ -18,7 +18,8 @@ fn a_workload_of_the_federation_verifies_for_both_ends() {
 
 #[test]
 fn a_strangers_root_in_the_chain_earns_no_trust() {
-    let (ours, theirs) = (TestFederation::found(), TestFederation::found());
+    let ours = TestFederation::found();
+    let theirs = TestFederation::found();
     let chain = [svid(&theirs), vec![theirs.root.certificate().to_vec()]].concat();
     let refused = ours.bundle().verify(&ders(&chain), PeerUsage::Client, ours.now);
     assert_eq!(refused, Err(VerifyError::UnknownRoot(federation_domain())));
@@ -26,7 +27,8 @@ fn a_strangers_root_in_the_chain_earns_no_trust() {
 
 #[test]
 fn two_roots_are_trusted_while_one_replaces_the_other() {
-    let (old, new) = (TestFederation::found(), TestFederation::found());
+    let old = TestFederation::found();
+    let new = TestFederation::found();
     let roots = vec![old.root.certificate().to_vec(), new.root.certificate().to_vec()];
     let both = TrustBundle::new(federation_domain(), roots).expect("a bundle");
     for federation in [&old, &new] {

@@ -32,7 +32,9 @@ struct Chain {
 
 impl Chain {
     fn good() -> Self {
-        let (root, east, leaf) = (forge::root(), forge::east(), forge::leaf());
+        let root = forge::root();
+        let east = forge::east();
+        let leaf = forge::leaf();
         Self { root, east, leaf, usage: PeerUsage::Client, late: 0 }
     }
 

@@ -108,7 +108,8 @@ fn a_gateway_is_the_roots_and_a_workload_its_clusters() {
 
 #[test]
 fn an_intermediate_of_a_previous_root_is_good_as_long_as_that_root_is() {
-    let (previous, current) = (Forger::new(), Forger::new());
+    let previous = Forger::new();
+    let current = Forger::new();
     let chain = [previous.issue(&leaf(&[REVIEWS], previous.now), &previous.east), previous.east.der().clone()];
     let bundle = |roots: &[&Forger]| {
         let roots = roots.iter().map(|forger| forger.root.der().to_vec()).collect();

@@ -102,7 +102,8 @@ fn judge(chain: &Chain, shown: &[&CertificateDer<'static>]) -> Verdict {
 #[test]
 fn the_order_of_the_issuers_does_not_matter_but_the_leaf_comes_first() {
     let chain = Chain::good();
-    let (leaf, east) = (chain.leaf.sign(&EAST_KEY), chain.east.sign(&ROOT_KEY));
+    let leaf = chain.leaf.sign(&EAST_KEY);
+    let east = chain.east.sign(&ROOT_KEY);
     let root = chain.root.sign(&ROOT_KEY);
     // RFC 8446 §4.4.2 asks receivers to tolerate any order.
     assert_eq!(judge(&chain, &[&leaf, &east, &root]), Ok(()));
@@ -116,7 +117,8 @@ fn the_order_of_the_issuers_does_not_matter_but_the_leaf_comes_first() {
 #[test]
 fn the_same_name_with_another_key_is_another_issuer() {
     let chain = Chain::good();
-    let (leaf, east) = (chain.leaf.sign(&EAST_KEY), chain.east.sign(&ROOT_KEY));
+    let leaf = chain.leaf.sign(&EAST_KEY);
+    let east = chain.east.sign(&ROOT_KEY);
     let mut namesake = super::forge::east();
     namesake.key = super::forge::leaf().key;
     let genuine_namesake = namesake.sign(&ROOT_KEY);
@@ -132,7 +134,8 @@ fn the_same_name_with_another_key_is_another_issuer() {
 #[test]
 fn issuers_that_issue_each_other_lead_nowhere() {
     let chain = Chain::good();
-    let (mut one, mut other) = (east(), east());
+    let mut one = east();
+    let mut other = east();
     one.issuer = name("other", 12);
     other.subject = name("other", 12);
     other.issuer = name("east", 12);
@@ -140,7 +143,9 @@ fn issuers_that_issue_each_other_lead_nowhere() {
     for draft in [&mut one, &mut other] {
         draft.set(BASIC_CONSTRAINTS, CA);
     }
-    let (leaf, one, other) = (chain.leaf.sign(&EAST_KEY), one.sign(&LEAF_KEY), other.sign(&EAST_KEY));
+    let leaf = chain.leaf.sign(&EAST_KEY);
+    let one = one.sign(&LEAF_KEY);
+    let other = other.sign(&EAST_KEY);
     assert_eq!(judge(&chain, &[&leaf, &one, &other]), unknown_root());
 }
 
@@ -157,7 +162,8 @@ fn self_issued_certificates_have_no_known_root() {
 #[test]
 fn trailing_bytes_and_ber_lengths_are_refused() {
     let chain = Chain::good();
-    let (leaf, east) = (chain.leaf.sign(&EAST_KEY), chain.east.sign(&ROOT_KEY));
+    let leaf = chain.leaf.sign(&EAST_KEY);
+    let east = chain.east.sign(&ROOT_KEY);
     let longer = CertificateDer::from([leaf.as_ref(), &[0]].concat());
     assert_eq!(judge(&chain, &[&longer, &east]), malformed("bytes follow after its end"));
     // The same length in a longer form: BER, not DER.
