@@ -459,7 +459,8 @@ mod tests {
 
     #[test]
     fn within_its_cluster_a_service_has_shorter_names() {
-        let (shop, reviews) = ("shop".parse().expect("valid"), Some(service("shop/reviews")));
+        let shop = "shop".parse().expect("valid");
+        let reviews = Some(service("shop/reviews"));
         for host in ["reviews", "Reviews.shop", "reviews.shop.svc", "reviews.shop.svc.cluster.local."] {
             assert_eq!(ServiceName::from_cluster_host(host, Some(&shop)), reviews, "{host}");
         }

@@ -265,7 +265,8 @@ impl LocalService {
     pub fn named_instances(&self, endpoints: &[Endpoint]) -> NamedInstances {
         let mut instances: Vec<NamedInstance> = Vec::new();
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.fails_all_probes()) {
-            let (address, ports) = (endpoint.address, &endpoint.ports);
+            let address = endpoint.address;
+            let ports = &endpoint.ports;
             // Endpoints are sorted by address. Several processes at one address are one instance.
             if let Some(last) = instances.last_mut().filter(|last| last.address == address) {
                 last.ports.extend(ports);

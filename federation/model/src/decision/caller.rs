@@ -46,8 +46,10 @@ pub fn identify<'a>(
         let client = forwarded.client.or(address).map_or(ClientAddress::Hidden, ClientAddress::At);
         return Caller { address, client, ..Caller::default() };
     };
-    let (cluster, trusted) = (&id.trust_domain.cluster, &view.forwarders);
-    let (is_local, trust) = (*cluster == view.site.cluster, view.trust_in(cluster));
+    let cluster = &id.trust_domain.cluster;
+    let trusted = &view.forwarders;
+    let is_local = *cluster == view.site.cluster;
+    let trust = view.trust_in(cluster);
     let (identity, is_trusted_forwarder) = match id.as_workload() {
         Some(workload) => {
             let is_ingress = matches!(credential, PeerCredential::Istio(_)) && has_ingress_account(workload);

@@ -38,9 +38,12 @@ mod tests {
         };
         apply(fixture::found("acme.mesh".parse().expect("valid"), founder));
         for (key, cluster, name) in [(2, "us-west", "gw-1"), (3, "us-east", "gw-2")] {
-            let (id, secret_hash) = (TokenId::from_random([key; 8]), Digest([7; 32]));
-            let (gateway, root): (_, _) = ("gw-1".parse().expect("valid"), Digest([ROOT; 32]));
-            let (grant, expires_at) = (fixture::join(cluster), UnixMillis(9));
+            let id = TokenId::from_random([key; 8]);
+            let secret_hash = Digest([7; 32]);
+            let gateway = "gw-1".parse().expect("valid");
+            let root = Digest([ROOT; 32]);
+            let grant = fixture::join(cluster);
+            let expires_at = UnixMillis(9);
             apply(Command::MintToken { id: id.clone(), secret_hash, grant, expires_at, gateway, root });
             let newcomer: Introduction = fixture::introduction(cluster, name, "r1", key);
             apply(Command::RedeemToken { id, secret_hash, newcomer, from: None });

@@ -40,8 +40,10 @@ pub fn limit_failback(
 ) -> FailbackShares {
     let healthy_for = before.healthy_for.unwrap_or_default() + elapsed;
     let gain = if before.levels.is_empty() { WHOLE } else { allowed_gain(healthy_for, elapsed, warmup) };
-    let (mut wanted, mut assigned) = (0, 0);
-    let (mut held, mut lost) = (false, false);
+    let mut wanted = 0;
+    let mut assigned = 0;
+    let mut held = false;
+    let mut lost = false;
     let mut further: u32 = plan.levels.iter().map(|level| level.able).sum();
     for level in &mut plan.levels {
         wanted += level.share;

@@ -111,7 +111,8 @@ impl Paths {
     /// Adds an unprobed direct `address` to these relayed paths. The address is preferred if it `is_likely` to work.
     #[must_use]
     pub fn with_unprobed_address(self, address: SocketAddr, is_likely: bool) -> Self {
-        let (Self { preferred, standby }, direct) = (self, vec![GatewayPath::Dial(Hop::Direct(address))]);
+        let Self { preferred, standby } = self;
+        let direct = vec![GatewayPath::Dial(Hop::Direct(address))];
         let (preferred, next) =
             if is_likely || preferred.is_empty() { (direct, preferred) } else { (preferred, direct) };
         Self { preferred, standby: next.into_iter().chain(standby).take(STANDBY_PATHS_MAX).collect() }
@@ -382,7 +383,8 @@ impl PathObservations<'_> {
                 PREFERRED_PATHS_MAX,
             )
         };
-        let (addresses, standby) = (by_itself(&paths.preferred), by_itself(&paths.standby));
+        let addresses = by_itself(&paths.preferred);
+        let standby = by_itself(&paths.standby);
         if addresses.is_empty() {
             let (addresses, fallbacks) = if own.is_empty() { (standby, own) } else { (own, standby) };
             return DialTargets { addresses, fallbacks, is_indirect: true };

@@ -161,7 +161,10 @@ impl Upstream {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
         let selection = selection.for_clients(group)?;
         let supports_affinity = self.gateway()?.supports_affinity;
-        let (backend, node, east_west, instances) = (backend.clone(), *node, *east_west, *instances);
+        let backend = backend.clone();
+        let node = *node;
+        let east_west = *east_west;
+        let instances = *instances;
         supports_affinity.then_some(Self::Remote { backend, node, east_west, selection, instances })
     }
 
@@ -425,7 +428,8 @@ impl CandidatePool<'_> {
         shares: &[u32],
         share_of: impl Fn(&PlanCandidate) -> Option<usize>,
     ) -> (Vec<Priority>, bool) {
-        let (mut levels, mut is_short) = (Vec::new(), false);
+        let mut levels = Vec::new();
+        let mut is_short = false;
         for (share, whole) in shares.iter().enumerate().filter(|(_, whole)| **whole > 0) {
             is_short |= self.fill_levels(&mut levels, *whole, |candidate| share_of(candidate) == Some(share)) > 0;
         }

@@ -79,7 +79,8 @@ impl FairShare {
     #[must_use]
     pub fn of(all: u64, mut wanted: Vec<u64>) -> Self {
         wanted.sort_unstable();
-        let (mut left, count) = (all, wanted.len() as u64);
+        let mut left = all;
+        let count = wanted.len() as u64;
         for (others, wants) in (1..=count).rev().zip(wanted) {
             if wants > left / others {
                 return Self { level: left / others, extra: 0 };
@@ -136,20 +137,20 @@ impl Count {
     #[must_use]
     pub fn new(quota: Quota, random: u64, now: u64) -> Self {
         let allowed = u64::from(quota.requests);
-        let (phase, index) = (random % WHOLE, quota.period_at(now));
-        let (used, arrived, reported, before, wanted) = (0, 0, 0, 0, 0);
+        let phase = random % WHOLE;
+        let index = quota.period_at(now);
         Self {
             quota,
             granted: QuotaShare::ALL,
             phase,
             index,
-            used,
+            used: 0,
             allowed,
-            arrived,
-            reported,
-            before,
+            arrived: 0,
+            reported: 0,
+            before: 0,
             since: now,
-            wanted,
+            wanted: 0,
         }
     }
 
@@ -182,7 +183,10 @@ impl Count {
     fn advance_period(&mut self, now: u64) {
         let index = self.quota.period_at(now);
         if index != self.index {
-            (self.index, self.used, self.reported, self.before) = (index, 0, 0, 0);
+            self.index = index;
+            self.used = 0;
+            self.reported = 0;
+            self.before = 0;
             self.allowed = self.whole_part();
         }
     }
@@ -207,7 +211,8 @@ impl Count {
         } else {
             // Demand decays slowly, because requests come in bursts.
             self.wanted = rate.max(self.wanted / 4 * 3);
-            (self.since, self.arrived) = (now, 0);
+            self.since = now;
+            self.arrived = 0;
         }
         self.reported = self.used;
         let Self { quota, index, used, before, wanted, .. } = *self;

@@ -51,7 +51,8 @@ impl VoterCandidate {
     /// Returns an eligible candidate with a round-trip time of zero.
     #[must_use]
     pub fn from_node(node: &NodeRecord, is_voter: bool) -> Self {
-        let (cluster, locality) = (node.cluster.clone(), node.locality.clone());
+        let cluster = node.cluster.clone();
+        let locality = node.locality.clone();
         Self { cluster, locality, is_administrator: false, is_voter, eligible: true, round_trip: Duration::ZERO }
     }
 }
@@ -227,7 +228,8 @@ mod tests {
         let region = (4, candidate(4, "r2/a", false, true));
         assert_eq!(plan_of(&[sits.clone(), same(2, 2), zone.clone(), region]), [1, 3, 4]);
         assert_eq!(plan_of(&[sits.clone(), same(2, 2), same(5, 5), zone.clone()]), [1, 2, 3]);
-        let (mut far, near) = (same(2, 2), same(5, 5));
+        let mut far = same(2, 2);
+        let near = same(5, 5);
         far.1.round_trip = Duration::from_millis(90);
         assert_eq!(plan_of(&[sits, far, near, zone]), [1, 3, 5]);
     }

@@ -136,7 +136,8 @@ impl WatchInputs<'_> {
             self.others.iter().filter(|other| is_called(other)).map(|other| other.id).take(FAST_WATCHES_MAX).collect();
         let watch = |other: &WatchCandidate<'_>| {
             let is_peer = self.is_sibling(other) || (self.own.is_voter && other.is_voter);
-            let (is_hub, is_calling) = (is_peer || hubs.contains(&other.id), close.contains(&other.id));
+            let is_hub = is_peer || hubs.contains(&other.id);
+            let is_calling = close.contains(&other.id);
             let is_close = is_peer || is_calling || (is_hub && is_alert) || self.shares_rate_limits(other);
             let is_wanted = is_close
                 || is_hub
@@ -214,8 +215,9 @@ impl WatchInputs<'_> {
 
     /// Returns the hubs to watch, including preferred hubs that currently fail, and the first working hub.
     fn choose_hubs(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
-        let (candidates, mut hubs, mut working) =
-            (self.hub_candidates(), BTreeSet::new(), Vec::<&WatchCandidate<'_>>::new());
+        let candidates = self.hub_candidates();
+        let mut hubs = BTreeSet::new();
+        let mut working = Vec::<&WatchCandidate<'_>>::new();
         let misses_rendezvous = candidates.iter().any(|one| {
             one.role.may_vote() && one.all_probes_failed && one.health.has_health_stream() && one.is_rendezvous()
         });

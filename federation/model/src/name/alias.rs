@@ -87,8 +87,8 @@ mod tests {
 
     #[test]
     fn per_cluster_host_name_round_trips_and_alias_hash_is_stable() {
-        let (service, cluster): (ServiceName, ClusterName) =
-            ("shop/reviews".parse().expect("valid"), "us-west".parse().expect("valid"));
+        let service: ServiceName = "shop/reviews".parse().expect("valid");
+        let cluster: ClusterName = "us-west".parse().expect("valid");
         assert_eq!(service.host_in(&cluster), "reviews.shop.us-west.cluster.clusterset.local");
         let parsed = ServiceName::from_host_in("Reviews.shop.US-west.Cluster.clusterset.local.");
         assert_eq!(parsed, Some((service.clone(), cluster.clone())));

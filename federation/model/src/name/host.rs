@@ -64,7 +64,8 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<Self, HostPortError> {
         let named = || {
             let (name, port) = text.rsplit_once(':')?;
-            let (name, port) = (name.to_ascii_lowercase(), port.parse().ok().filter(|port| *port != 0)?);
+            let name = name.to_ascii_lowercase();
+            let port = port.parse().ok().filter(|port| *port != 0)?;
             is_host_name(&name).then(|| Self::Name(name.into(), port))
         };
         text.parse().ok().map(Self::Address).or_else(named).ok_or_else(|| HostPortError(text.to_owned()))

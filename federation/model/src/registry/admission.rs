@@ -96,7 +96,8 @@ impl Registry {
         let administrator = self.is_administrator(origin);
         let revocable = self.tokens.get_mut(id).filter(|token| token.minted_by == *origin || administrator);
         let own_join = |token: &Token| token.minted_by == *origin && matches!(token.grant, Grant::Join(_));
-        let (mut changed, mut clusters) = (false, BTreeSet::from([origin.clone()]));
+        let mut changed = false;
+        let mut clusters = BTreeSet::from([origin.clone()]);
         if let Some(token) = revocable {
             if own_join(token) {
                 if token.is_used_up() {
@@ -173,7 +174,8 @@ impl Registry {
             }
             token.redemptions.push(Redemption { key: newcomer.requests.gateway_key, node, from, at });
         }
-        let (cluster, gateway) = (newcomer.cluster.clone(), newcomer.gateway.clone());
+        let cluster = newcomer.cluster.clone();
+        let gateway = newcomer.gateway.clone();
         self.record_audit_event(
             at,
             origin,
@@ -192,8 +194,8 @@ impl Registry {
         let Grant::Join(Invitation { cluster: None, role, .. }) = &token.grant else { return Ok(()) };
         let cluster = newcomer.cluster.clone();
         if self.is_member(&cluster) {
-            let (is_own, present) =
-                (self.has_admitted(token, &cluster) && !self.is_administrator(&cluster), self.eventual_role(&cluster));
+            let is_own = self.has_admitted(token, &cluster) && !self.is_administrator(&cluster);
+            let present = self.eventual_role(&cluster);
             return if is_own { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster, present }) };
         }
         let invites = |other: &Token| other.minted_by != cluster && other.is_of(&cluster) && other.is_usable(self.now);
@@ -316,7 +318,8 @@ impl Registry {
         }
         // Each renewal needs new keys, because the keys of a superseded request are denied.
         if node.keys().any(|key| [requests.gateway_key, requests.authority_key].contains(&key)) {
-            let (cluster, gateway) = (node.cluster.clone(), node.gateway.clone());
+            let cluster = node.cluster.clone();
+            let gateway = node.gateway.clone();
             return Err(Refusal::KeyInUse { cluster, gateway });
         }
         if node.pending.is_some() {

@@ -112,7 +112,9 @@ impl Registry {
         for credential @ Credential { cluster, fingerprint: Fingerprint { id, secret_hash, root }, role, terms } in
             credentials
         {
-            let (cluster, role, lasting) = (Some(cluster.clone()), Some(*role), Some(*terms));
+            let cluster = Some(cluster.clone());
+            let role = Some(*role);
+            let lasting = Some(*terms);
             let mut token = Token {
                 secret_hash: *secret_hash,
                 grant: Grant::Join(Invitation { cluster, role, lasting, ..Invitation::default() }),

@@ -75,8 +75,8 @@ impl Registry {
     /// right.
     #[must_use]
     pub fn withhold_reason(&self, cluster: &ClusterName, right: Right) -> Option<WithholdReason> {
-        let (is_keeper, is_administrator) =
-            (self.role_of(cluster) == ClusterRole::Keeper, self.is_administrator(cluster));
+        let is_keeper = self.role_of(cluster) == ClusterRole::Keeper;
+        let is_administrator = self.is_administrator(cluster);
         let includes = |is_keeper, is_administrator| if right == Right::Keeper { is_keeper } else { is_administrator };
         if includes(is_keeper, is_administrator) || !self.is_member(cluster) {
             return None;
@@ -110,7 +110,8 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         self.check_administrator(origin)?;
-        let (mut next, mut has_changed) = (self.clone(), self.declaration() != Some(declaration));
+        let mut next = self.clone();
+        let mut has_changed = self.declaration() != Some(declaration);
         if has_changed {
             next.enable_roles();
             next.federation_mut().ok_or(Refusal::NotFounded)?.declaration = Some(declaration.clone());

@@ -266,7 +266,8 @@ impl Registry {
     /// All exports that `caller` may call.
     #[must_use]
     pub fn exports_visible_to(&self, caller: &ClusterName) -> Exports {
-        let (mut open, trust) = (self.exports.clone(), self.trust_in(caller));
+        let mut open = self.exports.clone();
+        let trust = self.trust_in(caller);
         for (service, offers) in self.exports.iter() {
             for cluster in offers.exporters_denying(caller, trust) {
                 open.remove(cluster, service);

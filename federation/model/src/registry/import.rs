@@ -25,7 +25,8 @@ impl ImportedService {
     #[must_use]
     pub fn from_exports(offers: &ExportsByCluster) -> Self {
         let mut imported = Self::default();
-        let (mut names, mut numbers) = (BTreeSet::<Label>::new(), BTreeSet::<(Option<TransportProtocol>, u16)>::new());
+        let mut names = BTreeSet::<Label>::new();
+        let mut numbers = BTreeSet::<(Option<TransportProtocol>, u16)>::new();
         for (index, (_, offer)) in offers.oldest_first().into_iter().enumerate() {
             let export = &offer.export;
             if index == 0 {

@@ -143,7 +143,8 @@ mod tests {
 
     fn mint(registry: &mut Registry, number: u8, grant: Grant) -> TokenId {
         let id = TokenId::from_random([number; 8]);
-        let (secret_hash, gateway) = (Digest([number; 32]), "gw-1".parse().expect("valid"));
+        let secret_hash = Digest([number; 32]);
+        let gateway = "gw-1".parse().expect("valid");
         let expires_at = UnixMillis(u64::MAX);
         apply(
             registry,

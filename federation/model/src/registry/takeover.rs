@@ -123,7 +123,9 @@ impl Registry {
         if self.role_of(&cluster) != ClusterRole::Keeper {
             return Err(Refusal::NotKeeper { origin: cluster });
         }
-        let (replaces, revision, root) = (federation.lineage, self.revision, federation.trust.issuer().key);
+        let replaces = federation.lineage;
+        let revision = self.revision;
+        let root = federation.trust.issuer().key;
         Ok(Takeover { federation: federation.domain.clone(), cluster, node, replaces, revision, lineage, root })
     }
 
@@ -137,7 +139,8 @@ impl Registry {
             self.prepare_takeover(signed.takeover.node, signed.takeover.lineage)?;
         // Keep the timestamp after the previous takeover's, even with clock skew: sidecars order registries by this
         // time.
-        let (at, revision) = (now.max(UnixMillis(self.now.0 + 1)), signed.takeover.revision);
+        let at = now.max(UnixMillis(self.now.0 + 1));
+        let revision = signed.takeover.revision;
         let fork = Fork { signed, rights: self.rights(), last_node: self.next_node, merged: revision };
         self.enable_roles();
         self.begin_lineage(lineage, at)?;
@@ -177,7 +180,8 @@ impl Registry {
         successors: Option<&[Digest]>,
     ) -> Result<&'a ClusterName, TakeoverRejection> {
         let federation = self.federation().ok_or(TakeoverRejection::Diverged)?;
-        let (mut lineage, mut taker) = (federation.lineage, None);
+        let mut lineage = federation.lineage;
+        let mut taker = None;
         for takeover in takeovers.iter().skip_while(|takeover| takeover.replaces != federation.lineage) {
             if takeover.replaces != lineage {
                 return Err(TakeoverRejection::Diverged);
@@ -195,7 +199,8 @@ impl Registry {
             if !self.keeper_clusters().contains(&takeover.cluster) && !may_be_promoted {
                 return Err(TakeoverRejection::NotKeeper(takeover.cluster.clone()));
             }
-            (lineage, taker) = (Some(takeover.lineage), Some(&takeover.cluster));
+            lineage = Some(takeover.lineage);
+            taker = Some(&takeover.cluster);
         }
         taker.ok_or(TakeoverRejection::Diverged)
     }

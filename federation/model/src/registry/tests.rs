@@ -53,10 +53,10 @@ fn token_id(number: u8) -> TokenId {
 }
 
 fn mint(number: u8, grant: Grant) -> Command {
-    let (secret_hash, expires_at) = (SECRET, UnixMillis(10 * MINUTE));
+    let expires_at = UnixMillis(10 * MINUTE);
     Command::MintToken {
         id: token_id(number),
-        secret_hash,
+        secret_hash: SECRET,
         grant,
         expires_at,
         gateway: gateway("gw-1"),
@@ -468,7 +468,9 @@ fn the_audit_log_has_origins_and_events_and_is_bounded() {
     let mut fed = Federated::of_two();
     let events: Vec<_> =
         fed.registry.audit().iter().map(|record| (record.origin.as_str(), record.event.clone())).collect();
-    let (token, cluster, gateway) = (token_id(1), cluster("us-west"), gateway("gw-1"));
+    let token = token_id(1);
+    let cluster = cluster("us-west");
+    let gateway = gateway("gw-1");
     assert_eq!(events[1], ("us-east", AuditEvent::TokenMinted { token: token.clone(), gateway: gateway.clone() }));
     assert_eq!(events[2].1, AuditEvent::TokenRedeemed { token, cluster, gateway, node: 2, from: None });
     assert!(matches!(events[3].1, AuditEvent::Certified { node: 2, .. }));

@@ -287,7 +287,10 @@ impl Trust {
             return Err(Refusal::RotationWaits { nodes: missing });
         }
         match from {
-            RotationPhase::Distribute => (rotation.phase, rotation.done) = (RotationPhase::Reissue, BTreeSet::new()),
+            RotationPhase::Distribute => {
+                rotation.phase = RotationPhase::Reissue;
+                rotation.done = BTreeSet::new();
+            }
             RotationPhase::Reissue => {
                 let retired = self.roots.drain(..self.roots.len() - 1).map(|root| (root.key, at));
                 self.retired.extend(retired);

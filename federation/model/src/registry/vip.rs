@@ -167,7 +167,8 @@ impl From<VipTable> for StoredVipTable {
 /// Two tables are equal if they behave alike: the order of withdrawn services matters, but not their queue positions.
 impl PartialEq for VipTable {
     fn eq(&self, other: &Self) -> bool {
-        let (own, others) = (&self.retired.in_turn, &other.retired.in_turn);
+        let own = &self.retired.in_turn;
+        let others = &other.retired.in_turn;
         self.assigned == other.assigned
             && self.free == other.free
             && self.held == other.held

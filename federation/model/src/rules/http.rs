@@ -384,8 +384,15 @@ pub struct Match {
 impl Default for Match {
     fn default() -> Self {
         let path = PathMatch::Prefix("/".to_owned());
-        let (headers, query, without) = Default::default();
-        Self { path, method: None, headers, query, without, port: None, callers: None }
+        Self {
+            path,
+            method: None,
+            headers: Default::default(),
+            query: Default::default(),
+            without: Default::default(),
+            port: None,
+            callers: None,
+        }
     }
 }
 

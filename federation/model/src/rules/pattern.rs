@@ -227,7 +227,8 @@ impl Pattern {
         let read = |normalization: &normalization::Normalization| match self {
             Self::Exact(exact) => normalization.normalize(path) == normalization.normalize(exact),
             Self::Prefix(start) => {
-                let (path, start_read) = (normalization.normalize(path), normalization.normalize(start));
+                let path = normalization.normalize(path);
+                let start_read = normalization.normalize(start);
                 let rest = path.strip_prefix(start_read.as_slice());
                 // A segment whose parameters were stripped must match as a whole segment.
                 rest.is_some_and(|rest| {
@@ -273,8 +274,7 @@ fn check_length(text: &str) -> Result<(), PatternError> {
 }
 
 /// Whether a path matches a template. The part before `{**}` needs no backtracking, so each byte is examined once.
-fn matches_template(template: &[u8], path: &[u8]) -> bool {
-    let (mut template, mut path) = (template, path);
+fn matches_template(mut template: &[u8], mut path: &[u8]) -> bool {
     loop {
         if let Some(end) = template.strip_prefix(b"{**}") {
             return path.ends_with(end);
@@ -284,12 +284,16 @@ fn matches_template(template: &[u8], path: &[u8]) -> bool {
             if segment == 0 {
                 return false;
             }
-            (template, path) = (rest, &path[segment..]);
+            template = rest;
+            path = &path[segment..];
             continue;
         }
         match (template, path) {
             ([], []) => return true,
-            ([expected, rest @ ..], [found, others @ ..]) if expected == found => (template, path) = (rest, others),
+            ([expected, rest @ ..], [found, others @ ..]) if expected == found => {
+                template = rest;
+                path = others;
+            }
             _ => return false,
         }
     }

@@ -223,7 +223,8 @@ mod tests {
     #[test]
     fn the_narrowest_object_has_the_last_word() {
         let name = |text: &str| NamespacedName::try_from(text.to_owned()).expect("valid");
-        let (names, service) = (["istio-system/z", "shop/a", "shop/b", "shop/c"], "shop/reviews".parse());
+        let names = ["istio-system/z", "shop/a", "shop/b", "shop/c"];
+        let service = "shop/reviews".parse();
         let objects = [
             about(Selector::All, "all"),
             about(Selector::Service(service.expect("valid")), "response.code == 404"),

@@ -144,7 +144,8 @@ impl SharedLimit {
         // The namespace that has been granted the least goes next.
         let mut turns = BTreeSet::new();
         turns.extend(namespaces.into_iter().filter_map(|namespace| next(namespace, 0)));
-        let (mut admitted, mut left) = (BTreeSet::new(), self.limit);
+        let mut admitted = BTreeSet::new();
+        let mut left = self.limit;
         while let Some((got, item, size, namespace)) = turns.pop_first() {
             let taken = if size <= left && admitted.insert(item) { size } else { 0 };
             left -= taken;
@@ -207,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_namespace_cannot_take_the_places_of_others() {
-        let (shop, other) = (label("shop"), label("other"));
+        let shop = label("shop");
+        let other = label("other");
         let flood = || (0..100).map(|number| (&other, number, 1));
         let few = || (200..203).map(|number| (&shop, number, 1));
         let of = |limit| SharedLimit { limit, unit: "places" };
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn elastic_limit_leaves_capacity_after_each_greedy_user() {
-        let (limit, mut total) = (ElasticLimit { per_user_max: 1_000, total_max: 1_250 }, 0);
+        let limit = ElasticLimit { per_user_max: 1_000, total_max: 1_250 };
+        let mut total = 0;
         let floods = [(); 4].map(|()| {
             let taken = (0..).take_while(|own| limit.has_room(*own, total + own)).count();
             total += taken;

@@ -156,7 +156,9 @@ impl Replacement {
     /// references.
     pub fn new(finds: &str, text: &str) -> Result<Self, RegexError> {
         let finds = compile(finds, SMALL_REGEX_BYTES_MAX)?;
-        let (mut template, mut rest, mut repeated) = (String::new(), text, 0);
+        let mut template = String::new();
+        let mut rest = text;
+        let mut repeated = 0;
         while let Some((before, after)) = rest.split_once('\\') {
             template.push_str(&before.replace('$', "$$"));
             rest = after.get(1..).unwrap_or_default();

@@ -156,7 +156,8 @@ impl ViewSources {
                 .map(|peer| (peer.reach, peer.supports_affinity, peer.can_select_sidecar))
                 .unwrap_or_default();
             for (number, east_west) in (0..).zip(addresses) {
-                let (name, fallbacks) = (node.gateway.clone(), fallbacks.clone());
+                let name = node.gateway.clone();
+                let fallbacks = fallbacks.clone();
                 let gateway = GatewayEndpoint {
                     name,
                     east_west,
@@ -180,7 +181,8 @@ impl ViewSources {
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         routes: &ByService,
     ) -> Option<Service> {
-        let (offers, local) = (self.callable_exports(name), self.catalog.services.get(name));
+        let offers = self.callable_exports(name);
+        let local = self.catalog.services.get(name);
         let offers = offers.as_ref();
         if local.is_none() && (offers.is_none() || self.is_unimported(name)) {
             return None;
@@ -262,7 +264,8 @@ impl ViewSources {
     /// Returns the exports of a service that the local cluster may call, including its own export if a drain has
     /// withdrawn that from the registry.
     fn callable_exports(&self, name: &ServiceName) -> Option<ExportsByCluster> {
-        let (offers, own) = (self.registry.service_exports_visible_to(&self.site.cluster, name), &self.site.cluster);
+        let offers = self.registry.service_exports_visible_to(&self.site.cluster, name);
+        let own = &self.site.cluster;
         match self.catalog.drained_export(own, &self.registry, name) {
             Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
             None => offers,
@@ -303,7 +306,8 @@ impl ViewSources {
 
     fn subset_members(&self, service: &Service, subset: &Subset) -> Members {
         let elsewhere = service.remotes.iter().flat_map(|remote| {
-            let (cluster, all) = (&remote.cluster, subset.labels.is_empty());
+            let cluster = &remote.cluster;
+            let all = subset.labels.is_empty();
             let whole =
                 all.then(|| RemoteVariant { cluster: cluster.name.clone(), variant: None, capacity: remote.capacity });
             let variants = if all { Variants::default() } else { self.variants_of(cluster, &service.name) };

@@ -78,7 +78,8 @@ type Touched<'a> = BTreeSet<&'a ServiceName>;
 
 impl<'a> SourcesChange<'a> {
     fn next(&self) -> Option<View> {
-        let (registry, site) = (&self.now.registry, &self.now.site);
+        let registry = &self.now.registry;
+        let site = &self.now.site;
         let mut next = View {
             roots: reuse_if_equal(&self.view.roots, registry.root_certificates().into()),
             epoch: registry.epoch(),
@@ -167,14 +168,16 @@ impl<'a> SourcesChange<'a> {
     }
 
     fn same_denials(&self) -> bool {
-        let (before, now) = (&self.before.registry, &self.now.registry);
+        let before = &self.before.registry;
+        let now = &self.now.registry;
         self.same_nodes() && before.denied().ptr_eq(now.denied()) && before.departed().ptr_eq(now.departed())
     }
 
     /// The current clusters. Unchanged ones keep their allocation.
     fn current_clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
         let mut clusters = self.view.clusters.clone();
-        let (before, now) = (self.before, self.now);
+        let before = self.before;
+        let now = self.now;
         let [was, is] = [before, now].map(|sources| sources.registry.federation().map(std::ptr::from_ref));
         if was == is
             && self.same_nodes()
@@ -222,7 +225,8 @@ impl<'a> SourcesChange<'a> {
     }
 
     fn affected_services(&self, clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>) -> Touched<'a> {
-        let (before, now) = (self.before, self.now);
+        let before = self.before;
+        let now = self.now;
         let mut touched = Touched::new();
         touched.extend(before.registry.exports().changed_services(now.registry.exports()));
         touched.extend(before.registry.vips().changed_services(now.registry.vips()));
@@ -273,7 +277,9 @@ impl<'a> SourcesChange<'a> {
 
     /// Adds the services affected by a change of evacuations, trust, drains, export rules or gateways.
     fn touched_by_steering(&self, touched: &mut Touched<'a>) {
-        let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
+        let before = &*self.before.registry;
+        let now = &*self.now.registry;
+        let own = &self.now.site.cluster;
         for cluster in before.evacuated_clusters().diff(now.evacuated_clusters()).map(key) {
             touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
         }

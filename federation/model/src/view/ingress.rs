@@ -120,10 +120,11 @@ pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
     let services: BTreeMap<_, _> = catalog.ingress_services.iter().map(|one| (&one.gateway, &one.ports)).collect();
     let mut ports: BTreeMap<IngressPortName, IngressPort> = BTreeMap::new();
     for ((name, host), served) in grouped {
-        let (target, chain) =
-            (services.get(&name.gateway).and_then(|ports| ports.get(&name.port)), merge_listeners(host, &served));
+        let target = services.get(&name.gateway).and_then(|ports| ports.get(&name.port));
+        let chain = merge_listeners(host, &served);
         let port = ports.entry(name).or_default();
-        (port.target, port.is_tls) = (target.copied(), chain.protocol.is_tls());
+        port.target = target.copied();
+        port.is_tls = chain.protocol.is_tls();
         port.chains.insert(chain.name.clone(), chain);
     }
     Arc::new(ports)

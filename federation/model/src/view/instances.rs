@@ -62,8 +62,8 @@ impl ViewSources {
             // The addresses of a dual-stack pod share their name.
             let by_name: BTreeMap<Label, _> = others.into_iter().map(|one| (one.hostname, one.ports)).collect();
             for (hostname, ports) in by_name {
-                let (vip, own) =
-                    (self.address_of(&name.instance_alias(cluster, &hostname)), ports.values().copied().collect());
+                let vip = self.address_of(&name.instance_alias(cluster, &hostname));
+                let own = ports.values().copied().collect();
                 aliased.push(AliasedInstance { cluster: cluster.clone(), hostname: hostname.clone(), ports: own, vip });
                 known.extend(vip.map(|address| NamedInstance { hostname, address, ports, addressable: true }));
             }

@@ -116,7 +116,8 @@ impl World {
         let key = newcomer.requests.gateway_key.0[0];
         let id = TokenId::from_random([key; 8]);
         let secret_hash = Digest([0; 32]);
-        let (grant, gateway) = (fixture::join(newcomer.cluster.as_str()), newcomer.gateway.clone());
+        let grant = fixture::join(newcomer.cluster.as_str());
+        let gateway = newcomer.gateway.clone();
         self.apply(
             "us-east",
             Command::MintToken {
@@ -149,7 +150,8 @@ impl World {
 
     fn hears(&mut self, node: NodeId, reach: Reach, name: &str, ready: u32, total: u32) {
         let peer = self.peers.entry(node).or_default();
-        (peer.reach, peer.heard_at) = (reach, Some(UnixMillis(1)));
+        peer.reach = reach;
+        peer.heard_at = Some(UnixMillis(1));
         peer.services.insert(service(name), Capacity { ready, total });
     }
 
@@ -261,7 +263,8 @@ fn calls_to_a_cluster_ip_leave_the_cluster_only_if_the_service_says_so_and_nobod
 
 #[test]
 fn a_call_to_the_address_of_a_pod_with_istios_sidecar_keeps_its_mutual_tls() {
-    let (mut world, pod) = (World::new(), Endpoint { sidecar_port: None, istio_ports: [9080].into(), ..endpoint(10) });
+    let mut world = World::new();
+    let pod = Endpoint { sidecar_port: None, istio_ports: [9080].into(), ..endpoint(10) };
     world.runs("shop/db", false, std::slice::from_ref(&pod));
     let view = world.build();
     let (db, _) = view.instance_at((pod.address, 8080).into()).expect("it is in a mesh");

@@ -47,7 +47,8 @@ impl World {
     }
 
     fn set_report(&mut self, id: NodeId, millis: u64, links: ReachabilityReport) -> &mut Self {
-        let (round_trip, links) = (Some(Duration::from_millis(millis)), Some(Arc::new(links)));
+        let round_trip = Some(Duration::from_millis(millis));
+        let links = Some(Arc::new(links));
         self.peers.insert(id, PeerHealth { reach: Reach::Up, round_trip, links, ..PeerHealth::default() });
         self
     }
@@ -60,7 +61,8 @@ impl World {
     }
 
     fn read<T>(&self, read: impl FnOnce(PathObservations<'_>) -> T) -> T {
-        let (Self { members, peers, probes, attached, avoided }, cluster) = (self, &"c1".parse().expect("valid"));
+        let Self { members, peers, probes, attached, avoided } = self;
+        let cluster = &"c1".parse().expect("valid");
         read(PathObservations { own: OWN, cluster, members, peers, probes, attached, avoided })
     }
 
@@ -168,7 +170,8 @@ fn sidecars_use_local_gateways_if_configured_or_without_direct_path() {
         fallbacks: fallbacks.into(),
         is_indirect,
     };
-    let (mut world, controls) = (World::default(), [(OWN, CONTROL), (2, address(102)), (3, address(103))]);
+    let mut world = World::default();
+    let controls = [(OWN, CONTROL), (2, address(102)), (3, address(103))];
     world.set_report(2, 0, ReachabilityReport::default()).set_report(
         3,
         0,

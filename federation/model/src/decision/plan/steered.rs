@@ -44,7 +44,8 @@ pub(super) fn priority_levels(
     };
     let bounds: BTreeSet<u32> =
         division.serving.values().map(|standing| standing.evacuated_permille).chain([WHOLE]).collect();
-    let (mut levels, mut from) = (Vec::new(), 0);
+    let mut levels = Vec::new();
+    let mut from = 0;
     for to in bounds.into_iter().filter(|to| *to > 0) {
         levels.extend(division.distribute_slice(to - from, to));
         from = to;
@@ -105,7 +106,9 @@ impl<'a> SteeredSplit<'a> {
         if shares.is_empty() {
             return self.pool.divide_into_levels(self.localities, |one| is_member(one).then_some(one.share)).0;
         }
-        let (mut sound, mut others, mut rest) = (Vec::new(), Vec::new(), WHOLE.saturating_sub(shares.values().sum()));
+        let mut sound = Vec::new();
+        let mut others = Vec::new();
+        let mut rest = WHOLE.saturating_sub(shares.values().sum());
         // The first cluster gets the remainder of rounding.
         let mut in_order = Vec::from_iter(&shares);
         in_order.sort_by_key(|(exporter, _)| exporter.or(self.pool.local_name));
@@ -130,7 +133,8 @@ fn deduct_local_share(levels: &mut [Priority], mut bypassing: u32) {
     let is_local = |level: &&mut Priority| level.destinations.iter().all(|one| one.cluster().is_none());
     for level in levels.iter_mut().filter(is_local) {
         let deducted = level.share.min(bypassing);
-        (level.share, bypassing) = (level.share - deducted, bypassing - deducted);
+        level.share -= deducted;
+        bypassing -= deducted;
     }
     scale_shares(levels, WHOLE);
 }

@@ -346,7 +346,9 @@ fn sidecars_are_named_only_where_every_gateway_at_an_address_knows_them() {
         let mut cluster = RemoteCluster::clone(&backend.cluster);
         let address = cluster.gateways[&100].east_west;
         let second = cluster.gateways.get_mut(&101).expect("there");
-        (second.east_west, second.can_select_sidecar, second.reach) = (address, false, second_reach);
+        second.east_west = address;
+        second.can_select_sidecar = false;
+        second.reach = second_reach;
         let backend = RemoteBackend { cluster: Arc::new(cluster), ..backend.clone() };
         selections(&plan(&service(0, 0, vec![backend]), PORT, all_usable))
     };

@@ -124,7 +124,9 @@ struct MergeInputs<'a> {
 impl MergeInputs<'_> {
     /// Whether the replaced registry may have root CA changes that are missing from the new registry.
     fn have_roots_diverged(&self, cluster: &ClusterName) -> bool {
-        let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
+        let ours = self.ours;
+        let theirs = self.theirs;
+        let takeover = &self.fork.signed.takeover;
         // Compare with the takeover's revision, not `Fork::merged`. The latter would hide a root rotation that an
         // operator discarded in an earlier merge.
         let is_only_behind =
@@ -154,7 +156,8 @@ impl MergeInputs<'_> {
 
     /// Whether a cluster has been a member of the new registry since the takeover.
     fn is_member_since_takeover(&self, cluster: &ClusterName) -> bool {
-        let (before, departure) = (&self.fork.rights, self.ours.departed.get(cluster));
+        let before = &self.fork.rights;
+        let departure = self.ours.departed.get(cluster);
         before.roles.contains_key(cluster)
             && departure.is_none_or(|gone| before.departures.get(cluster) == Some(&gone.at))
     }
@@ -230,7 +233,8 @@ impl MergeInputs<'_> {
     }
 
     fn differences(&self) -> Vec<CarriedChange> {
-        let (ours, theirs) = (self.ours, self.theirs);
+        let ours = self.ours;
+        let theirs = self.theirs;
         let members = ours
             .clusters()
             .into_iter()
@@ -273,7 +277,8 @@ impl MergeInputs<'_> {
     /// Returns the changes by which the replaced registry revoked rights of `cluster`. The cluster is known to both
     /// registries.
     fn lost_rights(&self, cluster: &ClusterName) -> Vec<CarriedChange> {
-        let (before, after) = (&self.fork.rights, &self.theirs.rights);
+        let before = &self.fork.rights;
+        let after = &self.theirs.rights;
         if self.has_departed_in_theirs(cluster) {
             return vec![match self.theirs.departed.get(cluster) {
                 Some(DepartureKind::Fenced { why }) => CarriedChange::Fence(cluster.clone(), why.clone()),
@@ -283,7 +288,8 @@ impl MergeInputs<'_> {
         let is_dismissed = before.administrators.contains(cluster) && !after.administrators.contains(cluster);
         let dismissal =
             (is_dismissed && self.ours.is_administrator(cluster)).then(|| CarriedChange::Dismissal(cluster.clone()));
-        let (was, present) = (before.roles.get(cluster).copied(), self.ours.role_of(cluster));
+        let was = before.roles.get(cluster).copied();
+        let present = self.ours.role_of(cluster);
         let role = match after.roles.get(cluster).copied().filter(|role| Some(*role) != was) {
             Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_root_key(),
             Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present.may_vote() => lesser,
@@ -299,7 +305,9 @@ impl MergeInputs<'_> {
     fn changed_terms(&self, cluster: &ClusterName) -> Option<CarriedChange> {
         let [before, theirs] =
             [&self.fork.rights, &self.theirs.rights].map(|rights| rights.terms.as_ref()?.get(cluster).cloned());
-        let (before, theirs, ours) = (before.unwrap_or_default(), theirs?, self.ours.terms_of(cluster));
+        let before = before.unwrap_or_default();
+        let theirs = theirs?;
+        let ours = self.ours.terms_of(cluster);
         let region = theirs.region.filter(|_| ours.region == before.region).or_else(|| ours.region.clone());
         let may_be_off = if ours.may_be_off == before.may_be_off { theirs.may_be_off } else { ours.may_be_off };
         let is_named = if self.ours.terms().is_some() { ours.is_named } else { theirs.is_named };
@@ -358,7 +366,9 @@ impl MergeInputs<'_> {
     /// Whether a gateway that joined the replaced registry becomes a member of the new registry. Its id and names must
     /// not conflict with the new registry, and the takeover must not have revoked its token.
     fn may_remain_member(&self, id: NodeId, node: &NodeRecord) -> bool {
-        let (ours, skipped, cluster) = (self.ours, self.skipped_ids(), &node.cluster);
+        let ours = self.ours;
+        let skipped = self.skipped_ids();
+        let cluster = &node.cluster;
         let mut siblings = ours.nodes.iter().filter(|(_, known)| known.cluster == *cluster);
         let is_name_free = if self.is_member_since_takeover(cluster) {
             !self.has_departed_in_theirs(cluster)

@@ -59,7 +59,8 @@ fn redeeming_credential_replaces_all_gateways_and_resets_cluster_rights() {
 
 #[test]
 fn credential_must_be_declared_by_an_administrator() {
-    let (mut fed, own) = (Federated::with_two_keepers(), credential(9, "us-west", Keeper, true));
+    let mut fed = Federated::with_two_keepers();
+    let own = credential(9, "us-west", Keeper, true);
     let not_administrator = || Refusal::NotAdministrator { origin: cluster("us-west") };
     fed.refuses("us-west", declare(&declaration_with([own.clone()])), not_administrator());
     fed.refuses("us-west", mint(9, invite("us-west", |it| it.lasting = Some(own.terms))), Refusal::TokenWrongKind);
@@ -73,7 +74,8 @@ fn credential_must_be_declared_by_an_administrator() {
 
 #[test]
 fn demoted_cluster_cannot_regain_rights_through_its_credential() {
-    let (mut fed, eu) = (Federated::with_two_keepers(), cluster("eu"));
+    let mut fed = Federated::with_two_keepers();
+    let eu = cluster("eu");
     let rights = |fed: &Federated| (fed.registry.role_of(&eu), fed.registry.is_administrator(&eu));
     let declared = declaration_with([credential(9, "eu", Keeper, true)]);
     fed.changes("us-east", declare(&declared));
@@ -103,7 +105,8 @@ fn token_for_any_cluster_is_refused_for_a_declared_name() {
 
 #[test]
 fn fencing_departed_cluster_revokes_its_credential_across_takeover() {
-    let (mut old, declared) = (Federated::with_two_keepers(), declaration_with([credential(9, "eu", Guest, false)]));
+    let mut old = Federated::with_two_keepers();
+    let declared = declaration_with([credential(9, "eu", Guest, false)]);
     let mut new = old.taken_over(2);
     old.changes("us-east", declare(&declared));
     old.join_with_credential("us-east", 9, "eu", 5);
@@ -129,7 +132,8 @@ fn credential_is_refused_if_it_removes_last_keeper_or_administrator() {
 
 #[test]
 fn redeclaring_revives_an_expired_credential_but_not_a_revoked_one() {
-    let (mut fed, declared) = (Federated::with_two_keepers(), declaration_with([credential(9, "eu", Guest, false)]));
+    let mut fed = Federated::with_two_keepers();
+    let declared = declaration_with([credential(9, "eu", Guest, false)]);
     fed.changes("us-east", declare(&declared));
     fed.leaves_as_is("us-east", declare(&declared));
     fed.changes("us-east", declare(&declaration_with([])));
@@ -163,7 +167,8 @@ fn a_credential_and_its_revocation_outlast_a_takeover() {
 
 #[test]
 fn a_declaration_never_undoes_a_fence() {
-    let (mut fed, west) = (Federated::with_two_keepers(), cluster("us-west"));
+    let mut fed = Federated::with_two_keepers();
+    let west = cluster("us-west");
     let both = names(&["us-east", "us-west"]);
     let lists = Declaration { keepers: both.clone(), administrators: both, ..Declaration::default() };
     let declared =
@@ -183,7 +188,8 @@ fn a_declaration_never_undoes_a_fence() {
 
 #[test]
 fn declared_rights_apply_to_new_members_unless_credential_lacks_them() {
-    let (mut fed, all) = (Federated::with_two_keepers(), names(&["us-west", "eu", "shop"]));
+    let mut fed = Federated::with_two_keepers();
+    let all = names(&["us-west", "eu", "shop"]);
     fed.changes("us-west", set("shop/reviews", export([80])));
     let declared = Declaration {
         export_rules: Some([("shop".parse().expect("a scope"), [cluster("eu")].into())].into()),
@@ -223,8 +229,11 @@ fn applies_at_start(
 
 #[test]
 fn only_a_declaration_that_is_newer_replaces_another() {
-    let (older, newer) = (declaration_with([credential(9, "shop", Guest, false)]), declaration_with([]));
-    let (mut old, mut east, mut west) = (Federated::with_two_keepers(), None, None);
+    let older = declaration_with([credential(9, "shop", Guest, false)]);
+    let newer = declaration_with([]);
+    let mut old = Federated::with_two_keepers();
+    let mut east = None;
+    let mut west = None;
     assert!(applies_at_start(&mut old, 1, &mut east, &older) && !applies_at_start(&mut old, 2, &mut west, &older));
 
     let mut new = old.taken_over(2);

@@ -33,8 +33,8 @@ fn rich() -> Registry {
     fed.changes("us-east", Command::Fence { cluster: cluster("ap-south"), why: "because".to_owned() });
     fed.changes("us-west", Command::RequestCertificates { node: 2, requests: requests(9) });
     fed.changes("us-east", Command::StartRotation { root: fixture::root(0xbb, [FOUNDER]) });
-    let (root, phase) = (Digest([0xbb; 32]), RotationPhase::Distribute);
-    fed.changes("us-east", Command::Acknowledge { node: FOUNDER, root, phase });
+    let root = Digest([0xbb; 32]);
+    fed.changes("us-east", Command::Acknowledge { node: FOUNDER, root, phase: RotationPhase::Distribute });
     let restoration = Restoration {
         lineage: Digest([42; 32]),
         survivor: Survivor::Known(FOUNDER),
@@ -61,7 +61,8 @@ fn replayed_entries_serialize_to_the_golden_file() {
 
 #[test]
 fn a_deserialized_registry_applies_entries_like_the_original() {
-    let (mut applied, mut read) = (rich(), serde_json::from_str::<Registry>(WRITTEN).expect("the form of before"));
+    let mut applied = rich();
+    let mut read = serde_json::from_str::<Registry>(WRITTEN).expect("the form of before");
     for command in [
         // The first service gets its old number back, the second gets the next one.
         set("shop/gone", export([81])),

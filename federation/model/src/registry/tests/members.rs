@@ -35,9 +35,14 @@ pub(super) fn set_region(name: &str, region: &str) -> Command {
 }
 
 pub(super) fn readmit(node: NodeId, old: u8, new: u8) -> Command {
-    let (public_key, signature) = Default::default();
     Command::Readmit {
-        request: Readmission { node, requests: requests(new), key: requests(old).gateway_key, public_key, signature },
+        request: Readmission {
+            node,
+            requests: requests(new),
+            key: requests(old).gateway_key,
+            public_key: Default::default(),
+            signature: Default::default(),
+        },
     }
 }
 
@@ -86,7 +91,8 @@ fn token_pins_cluster_region_until_an_administrator_changes_it() {
     fed.apply("us-east", redeem_in_region(9, "shop", 3)).expect("admitted");
     fed.changes("shop", mint(10, join("shop")));
     fed.apply("shop", redeem(10, introduction("shop", 4))).expect("a sibling that states another region");
-    let (east_west, locality) = (fed.registry.nodes()[&3].east_west, "eu".parse().expect("valid"));
+    let east_west = fed.registry.nodes()[&3].east_west;
+    let locality = "eu".parse().expect("valid");
     fed.leaves_as_is(
         "shop",
         Command::UpdateNode { node: 3, east_west, advertised: Vec::new(), control: None, locality },
@@ -152,7 +158,8 @@ fn a_rotation_skips_a_gateway_only_while_its_cluster_is_a_guest() {
 
 #[test]
 fn removal_region_demotion_and_drain_end_are_merged_after_takeover() {
-    let (mut old, shop) = (Federated::with_two_keepers(), cluster("shop"));
+    let mut old = Federated::with_two_keepers();
+    let shop = cluster("shop");
     let [_, sibling] = [3, 4].map(|key| old.join_gateway("us-east", "shop", key, Guest));
     let drain = |draining| Command::Drain { cluster: cluster("us-east"), draining };
     old.changes("us-east", drain(true));

@@ -31,7 +31,9 @@ fn any_secret() -> impl Strategy<Value = Digest> {
 
 fn any_command() -> impl Strategy<Value = Command> {
     let mint = (0..6_u8, any_secret(), any_grant(), 0..2_000_u64).prop_map(|(id, secret_hash, grant, end)| {
-        let (id, expires_at, gateway) = (token_id(id), UnixMillis(end), gateway_name(1));
+        let id = token_id(id);
+        let expires_at = UnixMillis(end);
+        let gateway = gateway_name(1);
         Command::MintToken { id, secret_hash, grant, expires_at, gateway, root: Digest([ROOT; 32]) }
     });
     let redeem = (0..6_u8, any_secret(), any_introduction()).prop_map(|(id, secret_hash, newcomer)| {
@@ -76,7 +78,8 @@ fn any_departure() -> impl Strategy<Value = Command> {
 
 fn any_change_of_root() -> impl Strategy<Value = Command> {
     (0..3_u8, 0..6_u64, any::<bool>(), 0..5_u8).prop_map(|(key, node, late, kind)| {
-        let (root, phase) = (Digest([key; 32]), if late { RotationPhase::Reissue } else { RotationPhase::Distribute });
+        let root = Digest([key; 32]);
+        let phase = if late { RotationPhase::Reissue } else { RotationPhase::Distribute };
         match kind {
             0 => Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([node]) },
             1 => Command::StartRotation { root: fixture::root(key, [node]) },
@@ -114,7 +117,8 @@ fn exports_of_others(registry: &Registry, origin: &ClusterName) -> Vec<(ServiceN
 proptest! {
     #[test]
     fn replicas_agree_even_when_one_restarts_after_every_entry(entries in any_entries()) {
-        let (mut steady, mut restarting) = (Registry::default(), Registry::default());
+        let mut steady = Registry::default();
+        let mut restarting = Registry::default();
         for entry in &entries {
             let outcome = steady.apply(entry);
             prop_assert_eq!(restarting.apply(entry), outcome);

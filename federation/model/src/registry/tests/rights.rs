@@ -45,7 +45,8 @@ fn proposes(what: &'static str, command: Command, roles: &'static str) -> Row {
 }
 
 fn own_cluster_cases() -> Vec<Row> {
-    let (east_west, locality) = (introduction("m", 9).east_west, "r1".parse().expect("valid"));
+    let east_west = introduction("m", 9).east_west;
+    let locality = "r1".parse().expect("valid");
     vec![
         proposes("invite a sibling", mint(30, join("m")), ALL),
         proposes("admit a workload", mint(30, workload("m")), ALL),
@@ -77,7 +78,8 @@ fn own_cluster_cases() -> Vec<Row> {
 }
 
 fn other_cluster_cases() -> Vec<Row> {
-    let (root, changes) = (Digest([ROOT; 32]), vec![CarriedChange::Dismissal(cluster("us-east"))]);
+    let root = Digest([ROOT; 32]);
+    let changes = vec![CarriedChange::Dismissal(cluster("us-east"))];
     vec![
         proposes("invite a cluster", mint(30, join("new")), NONE),
         proposes("admit another's workload", mint(30, workload("us-west")), NONE),
@@ -207,18 +209,17 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         cluster: cluster(own),
         locality: "r1".parse().expect("valid"),
     };
-    let (peers, targets, health, pod_networks, agreement) = Default::default();
     ViewSources {
         site: site.into(),
         registry: registry.clone().into(),
         catalog: catalog.into(),
         forwarders: TrustedForwarders { clusters: TrustedSet::All, ..Default::default() }.into(),
-        peers,
-        targets,
-        health,
+        peers: Default::default(),
+        targets: Default::default(),
+        health: Default::default(),
         history: Default::default(),
-        pod_networks,
-        agreement,
+        pod_networks: Default::default(),
+        agreement: Default::default(),
         vip_range: None,
         ingress: None,
         health_path: None,
@@ -230,10 +231,8 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
 }
 
 fn is_trusted_forwarder(registry: &Registry, _: &ClusterName) -> bool {
-    let (view, id) = (
-        view(registry, "us-east", LocalCatalog::default()),
-        "spiffe://m.acme.mesh/gateway/gw-3".parse().expect("valid"),
-    );
+    let view = view(registry, "us-east", LocalCatalog::default());
+    let id = "spiffe://m.acme.mesh/gateway/gw-3".parse().expect("valid");
     identify(&view, PeerCredential::Federation(&id), None, ForwardedClient::default()).is_trusted_forwarder
 }
 
@@ -250,7 +249,8 @@ fn condition(field: &str) -> AuthzCondition {
 }
 
 fn is_allowed(mut fed: Federated, deed: &MemberAction) -> bool {
-    let (id, name) = ("spiffe://m.acme.mesh/ns/shop/sa/web".parse().expect("valid"), service("shop/reviews"));
+    let id = "spiffe://m.acme.mesh/ns/shop/sa/web".parse().expect("valid");
+    let name = service("shop/reviews");
     match deed {
         MemberAction::Proposes(command) => fed.apply("m", Command::clone(command)).is_ok(),
         MemberAction::Satisfies(holds) => holds(&fed.registry, &cluster("m")),
@@ -279,10 +279,8 @@ fn is_allowed(mut fed: Federated, deed: &MemberAction) -> bool {
                 AccessRequest { caller, destination: None, server_name: None, services: &[], port: 80, http: None };
             let rules =
                 vec![AuthzRule { when: fields.split_whitespace().map(condition).collect(), ..AuthzRule::default() }];
-            let (name, access_rules) = (
-                &NamespacedName { namespace: name.namespace, name: "a".to_owned() },
-                &AccessRules { action: action.clone(), rules },
-            );
+            let name = &NamespacedName { namespace: name.namespace, name: "a".to_owned() };
+            let access_rules = &AccessRules { action: action.clone(), rules };
             evaluate_policies([AppliedPolicy { name, access_rules, waypoint: None }], &request).is_ok()
         }
     }

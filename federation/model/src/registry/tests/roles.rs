@@ -33,8 +33,8 @@ impl Federated {
 #[test]
 fn root_key_is_sealed_to_all_keeper_gateways_but_not_to_other_voters() {
     let mut fed = Federated::with_two_keepers();
-    let (voter, sibling) =
-        (fed.join_gateway("us-east", "eu", 3, Voter), fed.join_gateway("us-east", "us-west", 4, Keeper));
+    let voter = fed.join_gateway("us-east", "eu", 3, Voter);
+    let sibling = fed.join_gateway("us-east", "us-west", 4, Keeper);
     assert_eq!(fed.registry.keepers(&[1, voter].into()), [1, 2, sibling].into());
     let reseal = Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, voter]) };
     fed.refuses("us-east", reseal, Refusal::NotKeeper { origin: cluster("eu") });
@@ -65,7 +65,10 @@ fn new_cluster_stays_guest_until_another_cluster_has_dialed_it() {
     let mut fed = Federated::with_two_keepers();
     let confirm = |name| Command::ConfirmRole { cluster: cluster(name) };
     for (name, key) in [("shop", 3), ("eu", 4), ("lab", 5)] {
-        let by_default = |invitation: &mut Invitation| (invitation.role, invitation.if_dialed) = (Some(Keeper), true);
+        let by_default = |invitation: &mut Invitation| {
+            invitation.role = Some(Keeper);
+            invitation.if_dialed = true;
+        };
         fed.changes("us-east", mint(key, invite(name, by_default)));
         let admitted = fed.apply("us-east", redeem(key, fixture::introduction(name, "gw-1", "r1", key)));
         let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
@@ -87,7 +90,10 @@ fn join_is_refused_if_cluster_has_more_rights_than_the_token() {
         all.into_iter().zip(admitted_to).flat_map(|one| all.map(|role| (one, role)))
     {
         let mut fed = Federated::with_two_keepers();
-        let for_any_name = |invitation: &mut Invitation| (invitation.cluster, invitation.role) = (None, Some(granted));
+        let for_any_name = |invitation: &mut Invitation| {
+            invitation.cluster = None;
+            invitation.role = Some(granted);
+        };
         fed.changes("us-east", mint(4, invite("eu", for_any_name)));
         fed.join_gateway("us-east", "eu", 3, present);
         let join = redeem(4, fixture::introduction("eu", "gw-4", "r1", 4));

@@ -151,7 +151,8 @@ fn merge_records_or_denies_every_key_of_the_replaced_registry() {
     let mut old = four_clusters();
     old.changes("us-east", mint(9, join("early")));
     let mut new = old.taken_over(2);
-    let (stays, _) = (old.join_gateway("us-east", "ap", 5, Voter), old.join_gateway("us-east", "twin", 6, Voter));
+    let stays = old.join_gateway("us-east", "ap", 5, Voter);
+    old.join_gateway("us-east", "twin", 6, Voter);
     old.apply("us-east", redeem(9, introduction("early", 9))).expect("not revoked there");
     old.changes("us-east", issue(stays + 2, 9, ROOT));
     for (name, node, key) in [("eu", 3, 13), ("shop", 4, 14)] {
@@ -240,7 +241,8 @@ fn grants_of_fenced_administrator_are_not_merged_via_another_keeper() {
 #[test]
 fn fence_is_merged_even_after_a_report_with_uncommitted_entries() {
     let mut old = four_clusters();
-    let (mut new, mut deposed) = (old.taken_over(2), old.clone());
+    let mut new = old.taken_over(2);
+    let mut deposed = old.clone();
     ["shop/a", "shop/b"].into_iter().for_each(|name| deposed.changes("eu", set(name, export([80]))));
     let report = deposed.registry.merge_report(old.registry.revision());
     let changes = new.registry.plan_rejoin(&cluster("us-west"), (&cluster("eu"), 3), &report, RejoinMode::Automatic);
@@ -252,7 +254,8 @@ fn fence_is_merged_even_after_a_report_with_uncommitted_entries() {
 
 #[test]
 fn a_restore_does_not_hand_out_the_addresses_of_the_lost_registry() {
-    let (mut lost, mut restored) = (four_clusters(), four_clusters());
+    let mut lost = four_clusters();
+    let mut restored = four_clusters();
     (0..100).for_each(|name| lost.changes("eu", set(&format!("shop/s{name}"), export([80]))));
     let restoration = Restoration {
         lineage: Digest([9; 32]),

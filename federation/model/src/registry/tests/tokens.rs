@@ -92,7 +92,8 @@ fn revoking_works_until_a_token_is_used() {
 #[test]
 fn only_owning_cluster_revokes_token_certificates_even_without_record() {
     let mut fed = Federated::of_two();
-    let (east, west) = (cluster("us-east"), cluster("us-west"));
+    let east = cluster("us-east");
+    let west = cluster("us-west");
     fed.changes("us-west", mint(2, workload("us-west")));
     // The record is swept long after expiry; the certificates that the token vouched for are still renewed.
     fed.now = UnixMillis(10 * MINUTE).saturating_add(2 * TOKEN_RECORD_KEPT).0;
@@ -138,7 +139,8 @@ fn a_workload_token_vouches_many_times_until_it_ends() {
     fed.changes("us-west", mint(2, workload("us-west")));
     fed.changes("us-west", mint(3, workload("us-west")));
     fed.changes("us-west", Command::RevokeToken { id: token_id(3) });
-    let (west, soon) = (cluster("us-west"), UnixMillis(MINUTE));
+    let west = cluster("us-west");
+    let soon = UnixMillis(MINUTE);
     let vouched = |number, cluster, at| {
         let token = fed.registry.token(&token_id(number)).expect("on record");
         token.check_workload(&SECRET, cluster, at).map(ToString::to_string)
@@ -233,7 +235,13 @@ fn a_token_is_limited_by_region_source_and_uses() {
     let west = |key| Introduction { gateway: gateway(&format!("gw-{key}")), ..introduction("us-west", key) };
     fed.changes(
         "us-east",
-        mint(1, invite("us-west", |to| (to.cluster, to.region) = (None, Some(gateway("us-east-1"))))),
+        mint(
+            1,
+            invite("us-west", |to| {
+                to.cluster = None;
+                to.region = Some(gateway("us-east-1"));
+            }),
+        ),
     );
     let elsewhere = fixture::introduction("us-west", "gw-1", "mars-1", 2);
     let refusal = Refusal::TokenWrongRegion { granted: gateway("us-east-1"), presented: gateway("mars-1") };
@@ -241,7 +249,16 @@ fn a_token_is_limited_by_region_source_and_uses() {
     assert!(fed.apply("us-east", redeem(1, west(2))).is_ok(), "any cluster of the region");
 
     let net = Some("10.1.0.0/16".parse().expect("a range"));
-    fed.changes("us-east", mint(2, invite("us-west", |to| (to.from, to.uses) = (net, 2))));
+    fed.changes(
+        "us-east",
+        mint(
+            2,
+            invite("us-west", |to| {
+                to.from = net;
+                to.uses = 2;
+            }),
+        ),
+    );
     for outside in [None, Some("10.2.0.1".parse().expect("valid")), Some("::1".parse().expect("valid"))] {
         fed.refuses("us-east", redeem_from(2, west(3), outside), Refusal::TokenWrongSource);
     }

@@ -260,7 +260,8 @@ fn a_service_that_is_not_known_may_be_any() {
         let services: Vec<ServiceName> = services.iter().map(|name| name.parse().expect("valid")).collect();
         evaluate_policies([workload_policy(&name, says)], &unknown(&services)).is_ok()
     };
-    let (allow, deny) = (Arc::new(allow(vec![to(operation.clone())])), Arc::new(deny(vec![to(operation)])));
+    let allow = Arc::new(allow(vec![to(operation.clone())]));
+    let deny = Arc::new(deny(vec![to(operation)]));
     for (services, allowed, denied) in [
         (&["shop/reviews"][..], true, true),
         (&["shop/ratings"], false, false),
@@ -394,7 +395,8 @@ fn a_header_that_is_there_twice_admits_only_if_each_reading_does() {
             &AccessRequest { http: Some(&http), ..unknown(&[]) },
         )
     };
-    let (admin, user) = (("x-role", "admin"), ("x-role", "user"));
+    let admin = ("x-role", "admin");
+    let user = ("x-role", "user");
     for (headers, expected) in [
         (&[admin][..], (true, false)),
         (&[user], (false, true)),

@@ -383,7 +383,8 @@ impl ByService {
     /// exceed the size limits, the oldest are kept.
     #[must_use]
     pub fn routes_for(&self, service: &ServiceName, ports: &[ServicePort], client: Option<&Label>) -> ServiceRoutes {
-        let (mut size, mut routes) = (Size::default(), Vec::<ServiceRoute>::new());
+        let mut size = Size::default();
+        let mut routes = Vec::<ServiceRoute>::new();
         for namespace in rule_namespaces(client, &service.namespace) {
             // A route of the Gateway API in a root namespace is for the clients there.
             let is_near =
@@ -433,11 +434,13 @@ impl ByService {
 
     /// Returns the routes that are not used for a service because they exceed its size limits.
     pub fn left_out(&self) -> impl Iterator<Item = (&ServiceName, &RouteName)> {
-        let (mut size, mut last) = (Size::default(), None);
+        let mut size = Size::default();
+        let mut last = None;
         self.0.iter().filter_map(move |((service, place), route)| {
             let (namespace, _, name, _) = place.as_ref()?;
             if last != Some((service, namespace)) {
-                (size, last) = (Size::default(), Some((service, namespace)));
+                size = Size::default();
+                last = Some((service, namespace));
             }
             // The size only grows, so all later routes of this service and namespace are left out too.
             if size.try_add(route) { None } else { Some((service, name)) }

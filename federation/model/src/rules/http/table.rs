@@ -205,8 +205,8 @@ impl RouteTable {
                         if named == gateway && section.is_none_or(|section| section == *scheme))
                 })
             };
-            let (schemes, has_names) =
-                ([Scheme::Http, Scheme::Https].into_iter().filter(has).collect(), has(&Scheme::Https));
+            let schemes = [Scheme::Http, Scheme::Https].into_iter().filter(has).collect();
+            let has_names = has(&Scheme::Https);
             AttachedRoute { name, route, schemes, has_names, has_streams: false, ports: Vec::new(), health_path }
         });
         Self::build(attached.collect())

@@ -75,7 +75,8 @@ impl CallCounts {
             if wanted <= count && count > 0.0 {
                 return Some(lower + (upper - lower) * wanted / count);
             }
-            (wanted, lower) = (wanted - count, upper);
+            wanted -= count;
+            lower = upper;
         }
         Some(lower)
     }
@@ -100,7 +101,8 @@ mod tests {
         let mut tally = CallCounts::default();
         assert_eq!(tally.quantile(0.5), None);
         // 90 between 2.5 and 5 ms, 10 above 30 s.
-        (tally.durations[3], tally.durations[15]) = (90, 10);
+        tally.durations[3] = 90;
+        tally.durations[15] = 10;
         assert_eq!(tally.quantile(0.45), Some(3.75));
         assert_eq!(tally.quantile(0.99), Some(30_000.0));
     }

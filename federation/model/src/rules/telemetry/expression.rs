@@ -386,7 +386,8 @@ mod tests {
 
     #[test]
     fn what_is_not_understood_is_named() {
-        let (long, deep) = ("response.code == 1 ||".repeat(60), format!("{}response.code", "!(".repeat(20)));
+        let long = "response.code == 1 ||".repeat(60);
+        let deep = format!("{}response.code", "!(".repeat(20));
         for (text, reason) in [
             ("", "expected response.code"),
             ("response.code", "expected =="),

@@ -7,7 +7,8 @@ const CATEGORIES: [(&str, &str); 5] = [("L", "A-Za-z"), ("Lu", "A-Z"), ("Ll", "a
 
 /// Returns an expression that matches the same texts, without capture groups.
 pub(super) fn translate(written: &str) -> String {
-    let (mut translated, mut rest) = (String::new(), written);
+    let mut translated = String::new();
+    let mut rest = written;
     // The offset in `translated` of the first member of an open class.
     let mut class: Option<usize> = None;
     let mut follows_class = false;
@@ -36,7 +37,8 @@ pub(super) fn translate(written: &str) -> String {
             _ => (first.to_string(), first.len_utf8()),
         };
         translated.push_str(&text);
-        (rest, follows_class) = (&rest[length..], is_class);
+        rest = &rest[length..];
+        follows_class = is_class;
     }
     translated
 }

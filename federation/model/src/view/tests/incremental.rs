@@ -46,7 +46,8 @@ fn name(number: u8) -> ServiceName {
 /// Returns the settings of service `number`, which are the same in every cluster. Some services are headless, and some
 /// have a share.
 fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
-    let (headless, has_cluster_name) = (number.is_multiple_of(3), number.is_multiple_of(5));
+    let headless = number.is_multiple_of(3);
+    let has_cluster_name = number.is_multiple_of(5);
     let claim = number.is_multiple_of(4).then_some(TrafficClaim::Share(300));
     let settings = ServiceSettings { headless, claim, has_cluster_name, ..ServiceSettings::default() };
     (settings != ServiceSettings::default()).then(|| Arc::new(settings))

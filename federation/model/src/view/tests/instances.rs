@@ -48,15 +48,17 @@ fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
 #[test]
 fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     let mut world = World::new();
-    let (west, db, hostname) =
-        (world.join(introduction("us-west", "gw-1", "us-west-2", 2)), service("shop/db"), "db-0");
+    let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
+    let db = service("shop/db");
+    let hostname = "db-0";
     let instances = [hostname.parse().expect("a label")].into();
     let settings = Some(Arc::new(ServiceSettings { headless: true, instances, ..ServiceSettings::default() }));
     world.export("us-west", "shop/db", Export { settings, ..http() });
     world.hears(west, Reach::Up, "shop/db", 1, 1);
     world.runs("shop/reviews", false, &[endpoint(31)]);
     let sources = |world: &mut World, number: u8| {
-        let (hostname, address) = (hostname.parse().expect("a label"), [127, 0, 11, number].into());
+        let hostname = hostname.parse().expect("a label");
+        let address = [127, 0, 11, number].into();
         let instance = NamedInstance { hostname, address, ports: [(9080, 8080)].into(), addressable: false };
         world.peers.get_mut(&west).expect("heard").instances.insert(db.clone(), [instance].into());
         ViewSources { pod_networks: Arc::default(), ..world.sources() }
@@ -89,12 +91,14 @@ fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
 #[test]
 fn unnamed_remote_pod_keeps_its_real_address_unless_in_the_vip_range() {
     let mut world = World::new();
-    let (west, db) = (world.join(introduction("us-west", "gw-1", "us-west-2", 2)), service("shop/db"));
+    let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
+    let db = service("shop/db");
     let instances = ["db-0".parse().expect("a label")].into();
     let settings = Some(Arc::new(ServiceSettings { headless: true, instances, ..ServiceSettings::default() }));
     world.export("us-west", "shop/db", Export { settings, ..http() });
     world.hears(west, Reach::Up, "shop/db", 2, 2);
-    let (real, virtual_one) = (IpAddr::from([127, 0, 11, 30]), world.vip_range.expect("a range").addr());
+    let real = IpAddr::from([127, 0, 11, 30]);
+    let virtual_one = world.vip_range.expect("a range").addr();
     let reported = [("127-0-11-30", real), ("127-0-11-31", virtual_one)].map(|(hostname, address)| NamedInstance {
         hostname: hostname.parse().expect("a label"),
         address,

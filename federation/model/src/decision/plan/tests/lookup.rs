@@ -66,7 +66,8 @@ fn instance_address_routes_to_that_instance_even_if_not_ready() {
 fn a_partial_view_asks_for_unknown_services() {
     let absent: ServiceName = "shop/absent".parse().expect("a service name");
     let unknown: ServiceName = "shop/unknown".parse().expect("a service name");
-    let (no_vip, unknown_vip) = (IpAddr::from([127, 11, 0, 2]), IpAddr::from([127, 11, 0, 3]));
+    let no_vip = IpAddr::from([127, 11, 0, 2]);
+    let unknown_vip = IpAddr::from([127, 11, 0, 3]);
     let view = view(Coverage::Partial { absent: HashSet::from([absent]), absent_addresses: HashSet::from([no_vip]) });
     assert_eq!(view.find_host("absent.shop.svc.clusterset.local", PORT, None), Lookup::NotFound);
     let asks = Lookup::NotRequested(LookupKey::Service(unknown));

@@ -133,7 +133,8 @@ fn clients_of_another_namespace_follow_its_routes() {
         let name = RouteName::try_from(format!("{kind} {namespace}/own")).expect("valid");
         routes.insert(name, Arc::new(for_service(port, all(service))));
     }
-    let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
+    let routes = ByService::from_catalog(&routes);
+    let name = service_name(SERVICE);
     let own = routes.routes_by_namespace(&name, &[port(80), port(81)]);
     let asked = |routes: &ServiceRoutes| [80, 81].map(|port| routed_backend(routes, port, &get("/")));
     assert_eq!(asked(&routes.routes_for(&name, &[], None)), ["for-all"; 2]);
@@ -149,7 +150,8 @@ fn a_route_may_be_for_some_namespaces_only() {
         HttpRoute { clients, ..for_service(None, vec![rule(vec![Match::default()], to(service))]) }
     };
     let routes = all(vec![route("for-shop", Some("shop")), route("for-books", Some("books")), route("for-all", None)]);
-    let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
+    let routes = ByService::from_catalog(&routes);
+    let name = service_name(SERVICE);
     assert_eq!(routed_backend(&routes.routes_for(&name, &[], None), 80, &get("/")), "for-all");
     let own = routes.routes_by_namespace(&name, &[ServicePort { port: 80, name: None, protocol: AppProtocol::Http }]);
     let own: Vec<_> =
@@ -237,7 +239,8 @@ proptest! {
     fn following_changes_comes_to_the_same_as_beginning_anew(
         steps in prop::collection::vec((0..4_usize, prop::option::of((prop::option::of(80..82_u16), 0..3_usize))), 0..12),
     ) {
-        let (mut catalog, mut followed) = (OrdMap::new(), ByService::default());
+        let mut catalog = OrdMap::new();
+        let mut followed = ByService::default();
         for (number, route) in steps {
             let before = catalog.clone();
             match route {
