@@ -176,7 +176,9 @@ impl<'t> Composer<'t> {
     }
 
     fn parse_map(&mut self) -> Result<ConfigValue, ConfigProblem> {
-        let (mut fields, mut names, mut merged) = (Vec::new(), HashSet::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut names = HashSet::new();
+        let mut merged = Vec::new();
         loop {
             let (event, line) = self.next_event()?;
             if matches!(event, Event::MappingEnd) {
