@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn report_round_trips_and_out_of_range_numbers_are_clamped() {
         let results = Tally { calls: 9.0, failed: 2.0, late: 3.0, cost: 4.0, squares: 3.5, seconds: 1.5, refused: 1.0 };
-        let (from, to) = ((None, results), ("us-west".parse().ok(), results));
+        let from = (None, results);
+        let to = ("us-west".parse().ok(), results);
         let subject = ("shop/reviews".parse().expect("valid"), "v1".parse().ok(), 80);
         let reports = [ComparisonReport {
             subject,

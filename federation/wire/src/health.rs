@@ -124,7 +124,9 @@ pub fn apply_delta(offered: &mut ExportedHealth, update: &HealthUpdate) -> Resul
     let servers = apply_servers(&offered.servers, update)?;
     apply_capacities(&mut offered.services, update)?;
     offered.servers = servers;
-    (offered.instances, offered.variants, offered.sidecars) = (instances, variants, sidecars);
+    offered.instances = instances;
+    offered.variants = variants;
+    offered.sidecars = sidecars;
     Ok(())
 }
 

@@ -122,8 +122,8 @@ pub fn encode_lists(links: &ReachabilityReport, watcher: WatchingGateway) -> pee
     let attached = |(node, heard): (&NodeId, &PeerReachability)| {
         Some(peer::Attached { node: *node, round_trip_us: saturating_micros(heard.relay_round_trip?) })
     };
-    let (attached, absent) =
-        (links.connected.iter().filter_map(attached).collect(), links.absent.iter().copied().collect());
+    let attached = links.connected.iter().filter_map(attached).collect();
+    let absent = links.absent.iter().copied().collect();
     peer::Links {
         relays: links.is_relay,
         attached,

@@ -49,7 +49,8 @@ pub fn decode(records: &[LimitUsage], limit: usize) -> Result<Vec<(u64, Usage)>,
                 limit: PERIOD_MAX.into(),
             });
         }
-        let (used, wanted) = (used.min(requests.into()), wanted.min(WANTED_MAX));
+        let used = used.min(requests.into());
+        let wanted = wanted.min(WANTED_MAX);
         Ok((limit, Usage { quota: Quota { requests, period }, index, used, wanted }))
     };
     records.iter().map(usage).collect()

@@ -79,7 +79,8 @@ fn decode_tracing(message: TracingMessage) -> Option<Tracing> {
     let TracingMessage { host, port, is_grpc, client, server } = message;
     let tag = |TagMessage { name, header, value }| Tag { name, header: (!header.is_empty()).then_some(header), value };
     let tags = |spans: SpanSettings| -> Arc<[Tag]> { spans.tags.into_iter().take(TAGS_MAX).map(tag).collect() };
-    let (client, server) = (client.unwrap_or_default(), server.unwrap_or_default());
+    let client = client.unwrap_or_default();
+    let server = server.unwrap_or_default();
     Some(Tracing {
         collector: Arc::new(Collector { host, port: port.try_into().ok()?, is_grpc }),
         sample: PerSide { client: client.sample, server: server.sample },
@@ -171,7 +172,8 @@ mod tests {
             header: header.map(str::to_owned),
             value: "b".to_owned(),
         };
-        (tracing.tags.client, tracing.reports.server) = (Arc::from([tag(None), tag(Some("x-user"))]), false);
+        tracing.tags.client = Arc::from([tag(None), tag(Some("x-user"))]);
+        tracing.reports.server = false;
         let removed = ["destination_version".to_owned()].into();
         let rule = MetricRule { metric: METRICS[0].1.to_owned(), is_disabled: Some(false), removed };
         let measured = PerSide { client: Vec::new(), server: vec![rule] };

@@ -56,8 +56,8 @@ pub fn decode_verified(
 ) -> Option<VerifiedSummary> {
     let peer::SignedSummary { update, expires_at, key, signature } = Message::decode(&**signed).ok()?;
     verify(&key, &signed_bytes(&update, expires_at), &signature).then_some(())?;
-    let (update, empty) =
-        (stream::decode(&update).ok()?, PeerHealth { summary: Some(signed.clone()), ..PeerHealth::default() });
+    let update = stream::decode(&update).ok()?;
+    let empty = PeerHealth { summary: Some(signed.clone()), ..PeerHealth::default() };
     Some(VerifiedSummary {
         health: apply_peer_update(empty, &update, UnixMillis(update.clock)).ok()?,
         expires_at: UnixMillis(expires_at),

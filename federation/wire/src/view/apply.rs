@@ -105,7 +105,8 @@ fn link_backends(services: &mut ServicesByName, clusters: &RemoteClusters) -> Re
             let mut relinked = Service::clone(service);
             for remote in &mut relinked.remotes {
                 let Some(cluster) = clusters.get(&remote.cluster.name) else {
-                    let (service, cluster) = (service.name.clone(), remote.cluster.name.clone());
+                    let service = service.name.clone();
+                    let cluster = remote.cluster.name.clone();
                     return Err(WireError::UnknownCluster { service, cluster });
                 };
                 remote.cluster = cluster.clone();

@@ -149,14 +149,16 @@ fn place(record: &control::TokenPlace) -> Result<TokenPlace, WireError> {
 
 fn key(record: &control::Jwk) -> Result<Jwk, WireError> {
     const KEYS: &str = "authentications.rules.keys";
-    let (x, y) = (text(KEYS, &record.x)?, text(KEYS, &record.y)?);
+    let x = text(KEYS, &record.x)?;
+    let y = text(KEYS, &record.y)?;
     let key = match KeyType::try_from(record.r#type) {
         Ok(KeyType::Rsa) => PublicKey::Rsa(x, y),
         Ok(KeyType::P256) => PublicKey::P256(x, y),
         Ok(KeyType::P384) => PublicKey::P384(x, y),
         Ok(KeyType::Ed25519) => PublicKey::Ed25519(x),
         Ok(KeyType::Unknown) | Err(_) => {
-            let (value, limit) = (record.r#type.into(), i32::from(KeyType::Ed25519).into());
+            let value = record.r#type.into();
+            let limit = i32::from(KeyType::Ed25519).into();
             return Err(WireError::OutOfRange { field: KEYS, value, limit });
         }
     };

@@ -259,7 +259,8 @@ fn ruleset(record: &control::Authorization) -> Result<AccessRules, WireError> {
         Ok(control::Action::DryAllow) => AuthzAction::DryAllow,
         Ok(control::Action::DryDeny) => AuthzAction::DryDeny,
         Ok(control::Action::Unknown) | Err(_) => {
-            let (value, limit) = (record.action.into(), i32::from(control::Action::DryDeny).into());
+            let value = record.action.into();
+            let limit = i32::from(control::Action::DryDeny).into();
             return Err(WireError::OutOfRange { field: "authorizations.action", value, limit });
         }
     };
@@ -325,7 +326,8 @@ fn decode_rule(record: &control::Rule) -> Result<AuthzRule, WireError> {
 fn decode_source(record: &control::Source) -> Result<AuthzSource, WireError> {
     let networks = |choice: Option<&control::Choice>| self::choice("authorizations.addresses", choice, network);
     let read = |principals: Option<_>| choice("authorizations.principals", principals, of(Pattern::of_principals));
-    let (mut principals, templates) = (read(record.principals.as_ref())?, read(record.principal_templates.as_ref())?);
+    let mut principals = read(record.principals.as_ref())?;
+    let templates = read(record.principal_templates.as_ref())?;
     principals.any_of.extend(templates.any_of);
     principals.none_of.extend(templates.none_of);
     Ok(AuthzSource {
@@ -371,7 +373,8 @@ fn decode_condition(record: &control::AccessCondition) -> Result<AuthzCondition,
                 return Ok(AuthzCondition::Destination(choice(WHEN, record.values.as_ref(), network)?));
             }
             Ok(control::Property::Unknown) | Err(_) => {
-                let (value, limit) = ((*property).into(), i32::from(control::Property::Destination).into());
+                let value = (*property).into();
+                let limit = i32::from(control::Property::Destination).into();
                 return Err(WireError::OutOfRange { field: WHEN, value, limit });
             }
         },

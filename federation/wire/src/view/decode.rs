@@ -215,7 +215,8 @@ fn subset(record: &control::Subset) -> Result<(Label, Members), WireError> {
     const ADDRESSES: &str = "services.subsets.addresses";
     field::count(ADDRESSES, record.addresses.len(), ENDPOINTS_PER_SERVICE_MAX)?;
     let addresses = record.addresses.iter().map(|address| field::address(ADDRESSES, address));
-    let (addresses, traffic) = (addresses.collect::<Result<_, _>>()?, traffic::decode(record.traffic.as_ref())?);
+    let addresses = addresses.collect::<Result<_, _>>()?;
+    let traffic = traffic::decode(record.traffic.as_ref())?;
     field::count("services.subsets.elsewhere", record.elsewhere.len(), NODES_MAX * VARIANTS_PER_SERVICE_MAX)?;
     let elsewhere = record.elsewhere.iter().map(|part| {
         Ok(RemoteVariant {

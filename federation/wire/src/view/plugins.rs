@@ -113,7 +113,8 @@ fn plugin(record: &control::Plugin) -> Result<Plugin, WireError> {
         Ok(control::Phase::Stats) => PluginPhase::Stats,
         Ok(control::Phase::Last) => PluginPhase::Last,
         Err(_) => {
-            let (value, limit) = (record.phase.into(), i32::from(control::Phase::Stats).into());
+            let value = record.phase.into();
+            let limit = i32::from(control::Phase::Stats).into();
             return Err(WireError::OutOfRange { field: "plugins.phase", value, limit });
         }
     };

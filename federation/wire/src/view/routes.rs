@@ -67,7 +67,8 @@ fn encode_rule(rule: &RouteRule) -> control::HttpRule {
         }),
         mirrors: rule.mirrors.iter().map(encode_backend).collect(),
         fault: rule.fault.as_deref().map(|FaultInjection { delay, abort }| {
-            let ((delay, delayed), (status, aborted)) = (delay.unwrap_or_default(), abort.unwrap_or_default());
+            let (delay, delayed) = delay.unwrap_or_default();
+            let (status, aborted) = abort.unwrap_or_default();
             control::HttpFault { delay: millis(delay), delayed, status: status.into(), aborted }
         }),
         limits: rule.limits.iter().map(limit_of).collect(),

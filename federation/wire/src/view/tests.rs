@@ -185,7 +185,8 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
             (traffic, routes, headless, subsets),
         )| {
             let subsets = subsets.into_iter().map(|(name, subset)| (name.parse().expect("valid"), subset)).collect();
-            let (name, vip) = (service_name(0), federated.then(|| [0, 0, 0, 0].into()));
+            let name = service_name(0);
+            let vip = federated.then(|| [0, 0, 0, 0].into());
             let endpoints = endpoints.into();
             let preference = if has_session_affinity { Preference::OnlyNode } else { Preference::Zone };
             let service = Service {
@@ -216,7 +217,8 @@ fn add_steering(service: &mut Service, shift: u8) {
             ClusterSteering { claim: Some(claim), evacuated_permille: 500 * remote.capacity.ready },
         )
     };
-    let (own, others) = (service.exported_here.then(ClusterSteering::default), steered().map(standing).collect());
+    let own = service.exported_here.then(ClusterSteering::default);
+    let others = steered().map(standing).collect();
     let standby_after = service.exported_here.then_some(std::time::Duration::from_millis(1_500));
     let steering = Steering {
         own,
@@ -289,8 +291,10 @@ fn full() -> impl Strategy<Value = View> {
                 .map(|(number, (service, remotes))| link(service, number, shift, &remotes, &clusters))
                 .collect();
             let empty = View::empty(site(), Coverage::Complete);
-            let (roots, denied) = (roots.into(), Arc::new(denied.into_iter().map(|key| Digest([key; 32])).collect()));
-            let (control_ports, epoch) = (ports.into(), Epoch { restored_at: UnixMillis(restored_at), revision });
+            let roots = roots.into();
+            let denied = Arc::new(denied.into_iter().map(|key| Digest([key; 32])).collect());
+            let control_ports = ports.into();
+            let epoch = Epoch { restored_at: UnixMillis(restored_at), revision };
             let known = View { generation, clusters, roots, denied, agreement, ..empty };
             View { control_ports, epoch, authorizations, authentications, ..known }.with_services(services)
         },
@@ -355,13 +359,15 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
 proptest! {
     #[test]
     fn a_stream_of_differences_rebuilds_each_view(steps in vec((full(), asked()), 1..6)) {
-        let (mut gateway_has, mut sidecar_has) = (start(), start());
+        let mut gateway_has = start();
+        let mut sidecar_has = start();
         let mut known = Asked::default();
         for (full, asked) in steps {
             known.services.extend(asked.services);
             known.addresses.extend(asked.addresses);
             known.own_address = known.own_address.or(asked.own_address);
-            (known.workload, known.rules_form) = (asked.workload, asked.rules_form);
+            known.workload = asked.workload;
+            known.rules_form = asked.rules_form;
             let (to, update) = difference(&gateway_has, &full, &known);
             if let Some(update) = update {
                 let received = control::Update::decode(&*update.encode_to_vec()).expect("own message");
@@ -384,7 +390,8 @@ proptest! {
 }
 
 fn one_cluster(reach: Reach) -> Clusters {
-    let (name, east_west) = ("gw".parse().expect("valid"), ([127, 0, 0, 1], 15443).into());
+    let name = "gw".parse().expect("valid");
+    let east_west = ([127, 0, 0, 1], 15443).into();
     let gateway = GatewayEndpoint {
         name,
         east_west,
@@ -412,12 +419,22 @@ fn one_cluster(reach: Reach) -> Clusters {
 fn two_services(reach: Reach) -> View {
     let clusters = one_cluster(reach);
     let service = |number| {
-        let (name, vip, endpoints) = (service_name(number), Some(vip(number, 0)), Arc::from([]));
+        let name = service_name(number);
+        let vip = Some(vip(number, 0));
+        let endpoints = Arc::from([]);
         let ports = std::vec![ServicePort { name: None, port: 80, protocol: AppProtocol::Http }];
-        let (federated, exported_here, remotes) = (true, false, Vec::new());
-        let (traffic, routes) = (TrafficPolicy::shared_default(), ServiceRoutes::default());
-        let service =
-            Service { vip, ports, federated, exported_here, endpoints, remotes, traffic, routes, ..Service::new(name) };
+        let traffic = TrafficPolicy::shared_default();
+        let service = Service {
+            vip,
+            ports,
+            federated: true,
+            exported_here: false,
+            endpoints,
+            remotes: Vec::new(),
+            traffic,
+            routes: ServiceRoutes::default(),
+            ..Service::new(name)
+        };
         link(service, number, 0, &BTreeMap::from([(0, (false, 1))]), &clusters)
     };
     let services = [service(1), service(2)];

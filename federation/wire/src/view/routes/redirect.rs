@@ -35,7 +35,8 @@ pub(super) fn decode(record: &control::HttpRedirect) -> Result<Redirect, WireErr
         Ok(control::HttpScheme::Http) => Some(Scheme::Http),
         Ok(control::HttpScheme::Https) => Some(Scheme::Https),
         Err(_) => {
-            let (value, limit) = (record.scheme.into(), i32::from(control::HttpScheme::Https).into());
+            let value = record.scheme.into();
+            let limit = i32::from(control::HttpScheme::Https).into();
             return Err(WireError::OutOfRange { field: SCHEME, value, limit });
         }
     };

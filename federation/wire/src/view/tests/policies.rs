@@ -249,7 +249,8 @@ fn a_bad_policy_is_refused_with_the_field_that_is_bad() {
 
 #[test]
 fn a_service_of_another_namespace_cannot_claim_an_address() {
-    let (own, database): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [192, 0, 2, 7].into());
+    let own: IpAddr = [10, 0, 0, 1].into();
+    let database: IpAddr = [192, 0, 2, 7].into();
     for unconfirmed in [false, true] {
         let name: ServiceName = "other/evil".parse().expect("valid");
         let endpoint = |address| Endpoint {

@@ -357,7 +357,8 @@ fn a_sidecar_gets_the_routes_of_its_own_namespace() {
         }])
         .expect("one")
     };
-    let (all, own) = (routes("all.example"), routes("own.example"));
+    let all = routes("all.example");
+    let own = routes("own.example");
     let consumer_routes = Arc::new([("books".parse().expect("valid"), own.clone())].into());
     let mut routed = full.clone();
     let service = Service::clone(&full.services[&service_name(1)]);
@@ -383,7 +384,8 @@ fn a_match_for_some_workloads_is_sent_only_to_them() {
     let to = |weight| RouteAction::Forward(std::vec![RouteBackend::new(service_name(2), 80, weight)]);
     let rules =
         Arc::from([RouteRule::new(std::vec![selecting], to(1)), RouteRule::new(std::vec![Match::default()], to(2))]);
-    let (ports, server_names) = (Arc::from([]), None);
+    let ports = Arc::from([]);
+    let server_names = None;
     let routes = std::vec![ServiceRoute { ports, rules, server_names, in_order: true, clients: None }];
     let mut routed = two_services(Reach::Up);
     let service = Service::clone(&routed.services[&service_name(1)]);
