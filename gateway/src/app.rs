@@ -89,7 +89,8 @@ async fn serve_membership(
 ) -> anyhow::Result<ControlFlow<()>> {
     isthmus_proxy::net::accept::raise_file_limit();
     isthmus_proxy::net::copy::keep_freed_memory();
-    let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let shutdown = CancellationToken::new();
     let tasks = TaskTracker::new();
     tasks.spawn(process::cancel_on_signal(stop.clone()));
     tokio::spawn(isthmus_identity::clock::watch());
@@ -153,17 +154,20 @@ impl RunningGateway {
         let pod = OptionFuture::from(pod.map(|pod| InPod::watch(pod, &config, &shutdown))).await.transpose()?;
         let east_west = retry_while_in_use(async || bind_east_west(&config, pod.is_some())).await?;
         let control = retry_while_in_use(async || ControlListener::bind(config.listen.control)).await?;
-        let (connector, paths) = (GatewayConnector::new(&config), PathTable::default());
+        let connector = GatewayConnector::new(&config);
+        let paths = PathTable::default();
         let mut member = enroll(&config, east_west.local_addr(), join, pod.as_ref(), &connector).await?;
         let admin = retry_while_in_use(async || AdminServer::bind(&config).await).await?;
         let control_socket = config.control_socket.as_ref().map(control::bind).transpose().context("control_socket")?;
 
-        let (tasks, identity) = (TaskTracker::new(), LiveIdentity::new());
+        let tasks = TaskTracker::new();
+        let identity = LiveIdentity::new();
         let (own_identity, authority) = OwnIdentity::start(&member, identity.clone())?;
         let options = replica_options(&config, pod.as_ref(), &connector, &paths);
         let replica = LocalReplica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
-        let (standing, ways) = (own_identity.membership_status(), readmission_paths(&config, &member, &connector)?);
+        let standing = own_identity.membership_status();
+        let ways = readmission_paths(&config, &member, &connector)?;
         tasks.spawn(own_identity.run(handle.clone(), ways, shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
@@ -260,9 +264,12 @@ impl GatewayContext {
         state: &AdminState,
     ) {
         self.spawn(self.quotas.clone().report_own_usage(self.plane.clone()));
-        let (view, quotas, live) = (self.view.clone(), self.quotas.clone(), state.live.clone());
+        let view = self.view.clone();
+        let quotas = self.quotas.clone();
+        let live = state.live.clone();
         self.spawn(publish_demand(live.clone(), quotas.clone(), view.clone(), self.paths.clone()));
-        let (identity, watchers) = (self.plane.identity().clone(), self.paths.watchers().clone());
+        let identity = self.plane.identity().clone();
+        let watchers = self.paths.watchers().clone();
         let health = HealthServer::new(HealthService {
             replica: Some(replica.handle().clone()),
             cluster: self.config.cluster.clone(),
@@ -296,7 +303,8 @@ impl GatewayContext {
             &self.tasks,
             self.shutdown.clone(),
         );
-        let (gateway, siblings) = (self.config.gateway.clone(), state.pod.as_ref().map(|pod| pod.siblings.clone()));
+        let gateway = self.config.gateway.clone();
+        let siblings = state.pod.as_ref().map(|pod| pod.siblings.clone());
         let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server, relay };
         self.tasks.spawn(listener.serve(self.plane.clone(), targets, dialed, self.shutdown.clone()));
     }
@@ -309,7 +317,8 @@ impl GatewayContext {
         replica: &Handle,
         leaving: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let (inviter, contact) = (state.clone(), self.config.listen.east_west);
+        let inviter = state.clone();
+        let contact = self.config.listen.east_west;
         let inviting = pod.clone().invite(Box::new(move |ttl| Box::pin(invite_sibling(inviter.clone(), contact, ttl))));
         self.tasks.spawn(leaving.clone().run_until_cancelled_owned(inviting));
         if let Some(injector) = state.injector() {

@@ -38,7 +38,8 @@ pub(crate) fn seal(state: &AdminState, recipient: Recipient) -> Result<Vec<u8>, 
 pub(crate) async fn keep(state: AdminState, schedule: BackupSchedule) {
     let mut last_error = String::new();
     loop {
-        let (state, schedule) = (state.clone(), schedule.clone());
+        let state = state.clone();
+        let schedule = schedule.clone();
         let written = tokio::task::spawn_blocking(move || {
             write_next(&schedule, &state.config.gateway, || seal(&state, schedule.recipient))
         })
@@ -111,8 +112,8 @@ mod tests {
     fn the_newest_backups_are_kept() {
         let directory = tempfile::tempdir().expect("a directory");
         let recipient = Recipient(OpeningKey::generate().expect("made").public());
-        let (every, directory) = (Duration::ZERO, directory.path().join("backups"));
-        let schedule = BackupSchedule { recipient, every, keep: 2, directory: directory.clone() };
+        let directory = directory.path().join("backups");
+        let schedule = BackupSchedule { recipient, every: Duration::ZERO, keep: 2, directory: directory.clone() };
         fs::create_dir_all(&directory).expect("created");
         for name in ["2020-01-01T00-00-00Z.backup", "2020-01-02T00-00-00Z.backup", "notes.txt"] {
             fs::write(directory.join(name), "").expect("written");

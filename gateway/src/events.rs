@@ -48,7 +48,8 @@ type Observations = BTreeMap<EventKey, Observation>;
 pub(crate) fn start_journal(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
     *state.live.journal() = StateFile::new(&state.config.data_dir, FILE).load();
     async move {
-        let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(QUEUED_EVENTS_MAX));
+        let unsaved = Notify::new();
+        let (written, unwritten) = mpsc::channel(QUEUED_EVENTS_MAX);
         let writing = async {
             if let Some(pod) = &state.pod {
                 pod.write_events(unwritten, &state.live).await;
@@ -72,8 +73,8 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
     sleep(STARTUP_GRACE).await;
     let mut views = state.snapshots.clone();
     let mut before = state.read(SystemTime::now().into());
-    let (mut services, mut callers) =
-        (services::ServiceEvents::from_snapshot(&before), callers::CallerEvents::default());
+    let mut services = services::ServiceEvents::from_snapshot(&before);
+    let mut callers = callers::CallerEvents::default();
     let mut federation = federation::FederationEvents::default();
     loop {
         views.mark_unchanged();
@@ -125,7 +126,8 @@ async fn save_on_change(state: &AdminState, unsaved: &Notify, shutdown: &Cancell
 }
 
 fn log_event(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
-    let (kind, service) = (key.kind, key.service.as_ref().map(tracing::field::display));
+    let kind = key.kind;
+    let service = key.service.as_ref().map(tracing::field::display);
     match (duration_ms, ended_at) {
         (Some(_), Some(_)) => tracing::info!(?kind, service, "ended: {text}"),
         (Some(_), None) if *severity != Severity::Good => tracing::warn!(?kind, service, "{text}"),

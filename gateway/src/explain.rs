@@ -66,7 +66,9 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
         ("policy", &|| facts.check_policy()),
         ("instance", &|| facts.check_instance()),
     ];
-    let (mut steps, mut remedy, mut is_known) = (Vec::new(), None, true);
+    let mut steps = Vec::new();
+    let mut remedy = None;
+    let mut is_known = true;
     for (name, look) in way {
         let (state, text) = match remedy {
             Some(_) => (StepState::Untried, "not tried".to_owned()),
@@ -351,7 +353,8 @@ impl Facts<'_> {
             // A caller or gateway with a stale view may still route to an instance that was just removed.
             let has_left = result.reason.contains(&NotHere(service.clone()).to_string());
             if self.now.is_in_pod && (has_left || self.backend().is_some_and(is_deserted)) {
-                let (namespace, name) = (&service.namespace, &service.name);
+                let namespace = &service.namespace;
+                let name = &service.name;
                 let remote = self
                     .backend()
                     .and_then(|one| one.remotes.first())

@@ -206,7 +206,8 @@ impl Outside {
         len_max: usize,
     ) -> Result<String, FetchError> {
         let authority = uri.authority().ok_or_else(|| FetchError::Address(uri.to_string()))?;
-        let (host, port) = (authority.host().trim_matches(['[', ']']), authority.port_u16().unwrap_or(80));
+        let host = authority.host().trim_matches(['[', ']']);
+        let port = authority.port_u16().unwrap_or(80);
         let name = ServiceName::from_host(host).or_else(|| ServiceName::from_cluster_host(host, None));
         let addresses = match name.and_then(|name| catalog.services.get(&name)) {
             Some(service) => {

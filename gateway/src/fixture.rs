@@ -14,7 +14,8 @@ use tokio_rustls::TlsConnector;
 
 /// Returns the gateway's data plane, and a client that trusts it and has no certificate.
 pub(crate) fn gateway_and_client() -> (DataPlane, TlsConnector) {
-    let (domain, now) = ("acme.mesh".parse::<FederationDomain>().expect("valid"), SystemTime::now());
+    let domain = "acme.mesh".parse::<FederationDomain>().expect("valid");
+    let now = SystemTime::now();
     let cluster = "us-east".parse().expect("valid");
     let root = RootAuthority::create(&domain, now).expect("a root");
     let own_key = PrivateKey::generate().expect("a key");

@@ -40,7 +40,9 @@ where
     accept_each(&mut listener, &shutdown, async |stream, _| {
         // The limit ignores source addresses, which a Unix socket does not have.
         let entry = gate.wait_for_permit(Ipv4Addr::UNSPECIFIED.into()).await;
-        let (pending, router, shutdown) = (entry.mark_pending(), router.clone(), shutdown.clone());
+        let pending = entry.mark_pending();
+        let router = router.clone();
+        let shutdown = shutdown.clone();
         connections.spawn(async move {
             let _entry = entry;
             let served = tokio::select! {

@@ -78,7 +78,8 @@ pub async fn start(
         let bind = async || proxies.bind(address, plane, security.clone(), config.stream_idle_timeout);
         tasks.spawn(retry_while_in_use(bind).await.context("ingress")?.serve(shutdown.clone()));
     }
-    let (directory, shutdown) = (config.certificates.clone(), shutdown.clone());
+    let directory = config.certificates.clone();
+    let shutdown = shutdown.clone();
     tasks.spawn(async move { shutdown.run_until_cancelled(reload_on_change(directory, certificates, stamps)).await });
     Ok(())
 }

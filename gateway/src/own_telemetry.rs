@@ -25,7 +25,8 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     spawn(Box::pin(state.live.clone().follow_skipped(plane.clone())));
     spawn(Box::pin(state.live.comparisons.clone().run_exchanges(ReporterId::default(), plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
-    let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());
+    let plane = plane.clone();
+    let ended = shutdown.clone().cancelled_owned();
     tasks.spawn(async move { plane.export_spans(ended).await });
 }
 

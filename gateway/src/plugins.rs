@@ -88,8 +88,9 @@ pub(crate) fn resolved(
     shutdown: &CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, ProgramStore) {
     let programs = ProgramStore::default();
-    let (digests, lengths) = (FetchCache::new(None), BTreeMap::new());
-    let mut fetcher = PluginFetcher { catalog, places, digests, lengths, programs: programs.clone(), problems };
+    let digests = FetchCache::new(None);
+    let mut fetcher =
+        PluginFetcher { catalog, places, digests, lengths: BTreeMap::new(), programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first, &first));
     let shutdown = shutdown.clone();
@@ -218,7 +219,8 @@ impl PluginFetcher {
         let processes = processes(catalog);
         let problems = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
         let problems = problems.filter_map(|(name, object)| {
-            let (key, url) = (key(name, object), &object.plugin.module.url);
+            let key = key(name, object);
+            let url = &object.plugin.module.url;
             let problem: FetchProblem = if !self.digests.has(&key) {
                 PROGRAMS.left_out(&name.namespace).into()
             } else if is_for_ingress(object) && !processes.contains(name) {
@@ -234,9 +236,12 @@ impl PluginFetcher {
     fn fetch(&mut self) {
         let Self { catalog, places, digests, .. } = self;
         let secrets = catalog.borrow().pull_secrets.clone();
-        let (outside, places) = (Outside::new(places.servers.clone()), places.clone());
+        let outside = Outside::new(places.servers.clone());
+        let places = places.clone();
         digests.fetch(move |key| {
-            let (outside, places, secrets) = (outside.clone(), places.clone(), secrets.clone());
+            let outside = outside.clone();
+            let places = places.clone();
+            let secrets = secrets.clone();
             async move {
                 let ProgramKey { digest: expected, secret, url } = parse_program_key(&key);
                 let login = secret
@@ -401,9 +406,16 @@ mod tests {
     }
 
     fn object(url: String, selector: Selector) -> WasmPlugin {
-        let (configuration, environment, traffic) = Default::default();
-        let (module, phase) = (Module { url, digest: None }, PluginPhase::Last);
-        let plugin = Plugin { module, phase, priority: 0, configuration, environment, fails_open: false, traffic };
+        let module = Module { url, digest: None };
+        let plugin = Plugin {
+            module,
+            phase: PluginPhase::Last,
+            priority: 0,
+            configuration: Default::default(),
+            environment: Default::default(),
+            fails_open: false,
+            traffic: Default::default(),
+        };
         WasmPlugin { selects: vec![selector], plugin: Arc::new(plugin), pull_secret: None }
     }
 

@@ -128,7 +128,8 @@ fn log_changes(known: &BTreeSet<SocketAddr>, found: &BTreeSet<SocketAddr>) {
     let examples = |of: &BTreeSet<SocketAddr>, without: &BTreeSet<SocketAddr>| {
         of.difference(without).take(LOGGED_MAX).map(SocketAddr::to_string).collect::<Vec<_>>().join(", ")
     };
-    let (silent, back) = (examples(found, known), examples(known, found));
+    let silent = examples(found, known);
+    let back = examples(known, found);
     tracing::info!(failed = found.len(), %silent, %back, "the endpoints that do not answer have changed");
 }
 
@@ -223,7 +224,8 @@ mod tests {
     #[test]
     fn an_application_on_loopback_behind_its_sidecar_does_not_fail() {
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
-        let (mut misses, behind) = (Misses::default(), BTreeMap::from([(address, true)]));
+        let mut misses = Misses::default();
+        let behind = BTreeMap::from([(address, true)]);
         let mut fails = |answer| !misses.record_round(&behind, [(address, answer)]).is_empty();
         assert!(!fails(TcpProbeResult::Refused) && !fails(TcpProbeResult::Accepted) && fails(TcpProbeResult::Refused));
     }

@@ -88,7 +88,8 @@ impl Quotas {
 
     /// Reports the usage of the gateway's own data plane and applies its shares, until dropped.
     pub async fn report_own_usage(self, plane: DataPlane) {
-        let (own, limits) = (self.register_data_plane(), plane.federated_limits().clone());
+        let own = self.register_data_plane();
+        let limits = plane.federated_limits().clone();
         loop {
             limits.due().await;
             limits.apply_shares(&self.record_usage(own, limits.report(SystemTime::now())));
@@ -102,7 +103,8 @@ impl Quotas {
         let has_quorum = self.0.status.borrow().stale_since.is_none();
         let QuotaTable { limits, gateways, last_demand_at, active_period_end } = &mut *self.0.table.lock();
         for (_, usage) in usages.iter().filter(|(_, usage)| usage.wanted > 0) {
-            (*last_demand_at, *active_period_end) = (Some(now), period_end(usage).max(*active_period_end));
+            *last_demand_at = Some(now);
+            *active_period_end = period_end(usage).max(*active_period_end);
         }
         if limits.len() + usages.len() > LIMITS_PER_GATEWAY_MAX {
             limits.retain(|_, limit| limit.planes.values().any(|(_, at)| now - *at < SIDECAR_COUNTS_FOR));
@@ -235,7 +237,8 @@ mod tests {
     #[test]
     fn gateways_divide_a_limit_and_then_their_sidecars() {
         let quotas = quotas(None);
-        let (first, second) = (quotas.register_data_plane(), quotas.register_data_plane());
+        let first = quotas.register_data_plane();
+        let second = quotas.register_data_plane();
         assert_eq!(share_of(&quotas, first, 200), 100);
         quotas.record_peer_usage(2, wants(200));
         assert_eq!(share_of(&quotas, first, 200), 50);

@@ -58,8 +58,10 @@ struct Present {
 
 fn current_phase(registry: &Registry, node: NodeId) -> Option<Present> {
     let trust = registry.trust()?;
-    let (rotation, root) = (trust.rotation()?, trust.roots().last()?);
-    let (phase, acknowledged) = (rotation.phase, rotation.done.contains(&node));
+    let rotation = trust.rotation()?;
+    let root = trust.roots().last()?;
+    let phase = rotation.phase;
+    let acknowledged = rotation.done.contains(&node);
     Some(Present { root: root.key, certificate: root.certificate.0.clone(), phase, acknowledged })
 }
 
@@ -215,7 +217,8 @@ mod tests {
 
     #[test]
     fn rotation_waits_for_lagging_sidecars_then_detaches_them_and_proceeds() {
-        let (just, long) = (Duration::ZERO, RETURN_WITHIN);
+        let just = Duration::ZERO;
+        let long = RETURN_WITHIN;
         assert_eq!(next_step(0, false, just, just), RotationStep::Wait, "its sidecars may be on their way back");
         assert_eq!(next_step(0, false, just, long), RotationStep::Acknowledge);
         assert_eq!(next_step(1, false, just, long), RotationStep::Wait);
@@ -242,7 +245,8 @@ mod tests {
         apply(&mut registry, Command::Acknowledge { node: FOUNDER, root, phase: RotationPhase::Distribute });
         assert!(current_phase(&registry, FOUNDER).expect("a rotation").acknowledged);
         apply(&mut registry, Command::AdvanceRotation { root, from: RotationPhase::Distribute });
-        let (old, new) = (fixture::requests(1).authority_key, fixture::requests(7).authority_key);
+        let old = fixture::requests(1).authority_key;
+        let new = fixture::requests(7).authority_key;
         assert!(is_reissued(&registry, FOUNDER, &Digest([ROOT; 32]), &old));
         assert!(!is_reissued(&registry, FOUNDER, &root, &old));
         apply(&mut registry, Command::RequestCertificates { node: FOUNDER, requests: fixture::requests(7) });

@@ -156,7 +156,8 @@ impl Gauges {
         let failovers = Family::default();
         let help = "Seconds for which calls of a service have gone to other clusters than usual";
         group.register("failover_seconds", help, Family::clone(&failovers));
-        let (replicas, clusters) = (ReplicaGauges::register(group), ClusterInfo::register(group));
+        let replicas = ReplicaGauges::register(group);
+        let clusters = ClusterInfo::register(group);
         Self {
             registry,
             calls,

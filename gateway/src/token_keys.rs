@@ -138,9 +138,11 @@ impl JwksFetcher {
     }
 
     fn fetch(&mut self) {
-        let (outside, catalog) = (self.outside.clone(), self.catalog.borrow().clone());
+        let outside = self.outside.clone();
+        let catalog = self.catalog.borrow().clone();
         self.issuers.fetch(move |address| {
-            let (outside, catalog) = (outside.clone(), catalog.clone());
+            let outside = outside.clone();
+            let catalog = catalog.clone();
             async move { keys_at(&address, &outside, &catalog).await.map(Arc::from) }
         });
     }

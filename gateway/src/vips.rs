@@ -290,12 +290,14 @@ impl VipListeners {
 
     /// Retries unbound addresses, until [`RETRIES_MAX`] in a row have failed.
     fn retry_unbound(&mut self, shutdown: &CancellationToken) {
-        let (served, limit) = (self.served.borrow().clone(), self.limit);
+        let served = self.served.borrow().clone();
+        let limit = self.limit;
         let after = self.retried.map_or(Bound::Unbounded, Bound::Excluded);
         // Try each address once, beginning after the one that was retried last.
         let unbound = served.unbound.range((after, Bound::Unbounded)).chain(&served.unbound).take(served.unbound.len());
         let unbound = unbound.map(|(address, _)| *address).filter(|address| limit.is_none_or(|limit| *address < limit));
-        let (mut settled, mut in_a_row) = (BTreeMap::new(), 0);
+        let mut settled = BTreeMap::new();
+        let mut in_a_row = 0;
         for address in unbound {
             self.retried = Some(address);
             let failure = self.reconcile_address(address, shutdown);
@@ -341,8 +343,8 @@ impl VipListeners {
             Err(error) => return Some(error.source.to_string()),
         };
         let stop = shutdown.child_token();
-        let (serving, withdrawn) =
-            (listener.serve(stop.clone()), wait_for_drain_timeout(stop.clone(), shutdown.clone()));
+        let serving = listener.serve(stop.clone());
+        let withdrawn = wait_for_drain_timeout(stop.clone(), shutdown.clone());
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
@@ -428,7 +430,8 @@ mod tests {
         let mut served = vips.served();
         // The fixture's `vip_range` is not routed to this machine.
         let mut wanted = DesiredListeners::default();
-        let (current, shutdown) = (view.borrow().clone(), CancellationToken::new());
+        let current = view.borrow().clone();
+        let shutdown = CancellationToken::new();
         let change = wanted.diff_listeners(&current);
         let withdrawn = ListenerDiff { withdrawn: change.added.clone(), added: Vec::new() };
         assert_eq!(wanted.diff_listeners(&current), ListenerDiff::default());
@@ -469,7 +472,8 @@ mod tests {
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (VipListeners::with_limits(plane, ListenerLimits::PUBLIC), CancellationToken::new());
+        let mut vips = VipListeners::with_limits(plane, ListenerLimits::PUBLIC);
+        let shutdown = CancellationToken::new();
         let address = Loopback::block().address(1, 20_005);
         let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80, Extent::Clusterset))];
         vips.apply(ListenerDiff { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
@@ -492,7 +496,8 @@ mod tests {
     async fn beyond_the_limit_the_lowest_addresses_are_served() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (VipListeners::with_limits(plane, ListenerLimits::PUBLIC), CancellationToken::new());
+        let mut vips = VipListeners::with_limits(plane, ListenerLimits::PUBLIC);
+        let shutdown = CancellationToken::new();
         let target: VipTarget = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
         // These addresses cannot be bound.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)

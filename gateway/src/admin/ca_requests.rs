@@ -26,7 +26,8 @@ pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;
 impl GatewaySnapshot {
     pub(super) fn ca_requests(&self) -> Result<CaRequests, AdminError> {
         let trust = self.trust()?;
-        let (federation, requests) = (self.config.federation.clone(), self.pending_ca_requests());
+        let federation = self.config.federation.clone();
+        let requests = self.pending_ca_requests();
         Ok(CaRequests { federation, root: trust.issuer().key, offline: is_offline(trust), requests })
     }
 
@@ -56,7 +57,8 @@ impl GatewaySnapshot {
         })?;
         let federation = &self.config.federation;
         let identity = SpiffeId::gateway(federation.trust_domain(&node.cluster), node.gateway.clone());
-        let (root, now) = (&self.trust()?.issuer().certificate.0, self.now.into());
+        let root = &self.trust()?.issuer().certificate.0;
+        let now = self.now.into();
         let judged = check_issued(root, federation, &pending.requests, &identity, &signed.certificates, now);
         let certificates = judged.map_err(|error| refused(format!("{who}: {error}")))?;
         let answer = issued_response(*id, node, true, certificates.not_after);
@@ -73,7 +75,8 @@ enum CheckedIssuance {
 }
 
 fn issued_response(node: NodeId, record: &NodeRecord, changed: bool, certificates_end: UnixMillis) -> CaIssued {
-    let (cluster, gateway) = (record.cluster.clone(), record.gateway.clone());
+    let cluster = record.cluster.clone();
+    let gateway = record.gateway.clone();
     CaIssued { node, cluster, gateway, changed, certificates_end }
 }
 

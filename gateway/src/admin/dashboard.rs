@@ -117,7 +117,8 @@ async fn graph(
 }
 
 async fn certificates(State(state): State<AdminState>) -> Json<api::Certificates> {
-    let (proxies, now) = (proxies(&state).await.proxies, current_snapshot(&state));
+    let proxies = proxies(&state).await.proxies;
+    let now = current_snapshot(&state);
     let moment = now.now;
     let certificate = |what: &str, whose: String, (ends, days): (UnixMillis, u64), renewed: &str| api::Certificate {
         what: what.to_owned(),

@@ -61,7 +61,8 @@ mod tests {
     #[test]
     fn deduplicated_records_cover_the_full_duration_of_the_event() {
         let record = |&(from, to): &(u64, Option<u64>)| {
-            let (at, end) = (1_000 * from, to.map(|to| 1_000 * to));
+            let at = 1_000 * from;
+            let end = to.map(|to| 1_000 * to);
             let fields = json!({
                 "at": at, "last_at": at, "ended_at": end, "kind": "failover", "detail": "", "severity": "notice", "text": "", "count": 1
             });

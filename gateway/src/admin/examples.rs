@@ -29,7 +29,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
 pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
     let now = state.read(SystemTime::now().into());
-    let (registry, here) = (&now.registry, &now.config.cluster);
+    let registry = &now.registry;
+    let here = &now.config.cluster;
     let is_administrator = registry.is_administrator(here);
     let is_asked = |_, cluster: &_| cluster == here || (is_administrator && !registry.is_untrusted(cluster));
     let (mut all, others) =
@@ -68,7 +69,8 @@ pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
 /// Returns the examples of this gateway and its sidecars.
 pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
     let view = state.snapshots.borrow().clone();
-    let (cluster, deadline) = (&state.config.cluster, Instant::now() + QUERY_TIMEOUT);
+    let cluster = &state.config.cluster;
+    let deadline = Instant::now() + QUERY_TIMEOUT;
     // Also set `wants_view`, so that an older sidecar without `wants_calls` does not treat the query as a request to
     // dry-run.
     let question = &DryRun { wants_calls: true, wants_view: true, ..DryRun::default() };
@@ -131,7 +133,9 @@ impl ExampleCollector {
     fn add(&mut self, view: &View, from: &WorkloadName, entry: EntryPoint, call: DryRun) {
         let DryRun { service, port, method, path, is_local: local, .. } = call;
         let Some(to) = service.parse().ok().filter(|_| method.len() + path.len() <= TEXT_LEN_MAX) else { return };
-        let (cluster, entry, port) = (Some(view.site.cluster.clone()), Some(entry), port.try_into().ok());
+        let cluster = Some(view.site.cluster.clone());
+        let entry = Some(entry);
+        let port = port.try_into().ok();
         let call = ExplainRequest {
             from: from.clone(),
             to,

@@ -26,7 +26,8 @@ pub(super) async fn answer(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Views>, AdminError> {
     let ViewRequest { workload } = read_json("view", body)?;
-    let (proxies, workload) = (proxies(&state).await.proxies, workload.to_string());
+    let proxies = proxies(&state).await.proxies;
+    let workload = workload.to_string();
     let meant = proxies.iter().filter(|proxy| proxy.workload == workload).take(SIDECARS_MAX);
     let views = join_all(meant.map(|proxy| view(&state, proxy))).await;
     Ok(Json(Views { sidecars: views }))

@@ -53,7 +53,8 @@ pub(crate) struct DiagnosisService(pub(crate) AdminState);
 #[tonic::async_trait]
 impl Diagnosis for DiagnosisService {
     async fn ask(&self, request: Request<Document>) -> Result<Response<Document>, Status> {
-        let (state, caller) = (&self.0, caller::calling_gateway(&request)?);
+        let state = &self.0;
+        let caller = caller::calling_gateway(&request)?;
         let is_administrator = state.registry.borrow().is_administrator(caller.cluster());
         if !is_administrator && *caller.cluster() != state.config.cluster {
             return Err(Status::permission_denied("only administrators may ask another cluster for a diagnosis"));

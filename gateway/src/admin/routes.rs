@@ -133,7 +133,8 @@ async fn endpoints(
     let mut found = found.map_err(|error| AdminError::new(StatusCode::NOT_FOUND, error.to_string()))?;
     if let Some(port) = found.port {
         let moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
-        (found.moved, found.silent_gateways) = (moved.entries, moved.silent);
+        found.moved = moved.entries;
+        found.silent_gateways = moved.silent;
     }
     Ok(Json(found))
 }

@@ -71,7 +71,8 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
 
 /// Refuses join tokens while no gateway has an address that other clusters can reach.
 fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), AdminError> {
-    let (own, present) = (reading.status.node, state.paths.watch_own_addresses().borrow().clone());
+    let own = reading.status.node;
+    let present = state.paths.watch_own_addresses().borrow().clone();
     // A founding gateway in a pod first registers its pod IP, so use a registered address only if it is still current.
     let is_outdated = |id: &NodeId, node: &NodeRecord| {
         let is_present = |present: &GatewayAddresses| present.east_west == node.east_west;
@@ -189,7 +190,9 @@ fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted
         return Err(AdminError::new(StatusCode::CONFLICT, problem.reason));
     }
     let expires_at = snapshot.now.saturating_add(lead + ttl);
-    let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), snapshot.config.gateway.clone());
+    let id = token.id.clone();
+    let secret_hash = token.secret.hash();
+    let gateway = snapshot.config.gateway.clone();
     let command = Command::MintToken { id, secret_hash, grant, expires_at, gateway, root };
     Ok(Minted { token, command, expires_at, role })
 }

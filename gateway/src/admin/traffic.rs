@@ -57,7 +57,8 @@ pub(super) async fn moved_calls(
     let mut sums: BTreeMap<_, (u32, f64, comparison::Tally, comparison::Tally)> = BTreeMap::new();
     for MovedTraffic { from, to, share } in all {
         let (proxies, shares, near, far) = sums.entry((from.0, to.0)).or_default();
-        (*proxies, *shares) = (*proxies + 1, *shares + share);
+        *proxies += 1;
+        *shares += share;
         *near += &from.1;
         *far += &to.1;
     }
@@ -87,7 +88,8 @@ fn merge_reports(observed: impl IntoIterator<Item = Observed>) -> api::TrafficRe
             Some(sum) => {
                 sum.present.add(&observed.present);
                 for ((calls, failed), (more, more_failed)) in sum.steps.iter_mut().zip(observed.steps) {
-                    (*calls, *failed) = (calls.saturating_add(more), failed.saturating_add(more_failed));
+                    *calls = calls.saturating_add(more);
+                    *failed = failed.saturating_add(more_failed);
                 }
             }
         }

@@ -131,13 +131,16 @@ async fn try_rejoin(
     token: Option<&BearerToken>,
     means: EnrollMethods,
 ) -> Result<EnrolledGateway, EnrollError> {
-    let (config, registry, own) = (&state.config, state.registry.borrow().clone(), state.status.borrow().node);
+    let config = &state.config;
+    let registry = state.registry.borrow().clone();
+    let own = state.status.borrow().node;
     // Ignore a token that this gateway has already redeemed: it does not show that the operator wants a rejoin.
     let is_meant = |token: &&BearerToken| match token.contacts.is_empty() {
         true => means == EnrollMethods::TokenOrCredential,
         false => !registry.token(&token.id).is_ok_and(|known| known.redemptions.iter().any(|used| used.node == own)),
     };
-    let (connector, data) = (GatewayConnector::new(config), || DataDir::open(&config.data_dir)?.open_next_membership());
+    let connector = GatewayConnector::new(config);
+    let data = || DataDir::open(&config.data_dir)?.open_next_membership();
     let name = newcomer_name(config, config.listen.east_west, &connector).await;
     match (token.filter(is_meant), &state.pod) {
         (Some(token), _) => join_with_token(token.clone(), (&name, &data()?), config, &connector).await,
@@ -147,7 +150,8 @@ async fn try_rejoin(
 }
 
 async fn newcomer_name(config: &GatewayConfig, east_west: SocketAddr, connector: &GatewayConnector) -> GatewayName {
-    let (name, advertised) = (config.gateway_name(east_west), config.advertised_hosts(east_west));
+    let name = config.gateway_name(east_west);
+    let advertised = config.advertised_hosts(east_west);
     let first = first_address(&advertised, None, connector.allows_loopback).await;
     GatewayName { east_west: first.unwrap_or(name.east_west), ..name }
 }

@@ -147,8 +147,8 @@ pub(super) async fn watch_services(
     };
     let catalog = catalog(source.state(), tasks, shutdown.clone());
     let allow_loopback = is_loopback(config.listen.east_west.ip());
-    let (servers, problems) =
-        (FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
+    let servers = FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() };
+    let problems = FetchProblems::default();
     let (catalog, token_keys) =
         token_keys::resolved(catalog, &config.data_dir, servers.clone(), problems.clone(), tasks, shutdown).await;
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };

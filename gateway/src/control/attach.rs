@@ -132,7 +132,8 @@ type AttachSender = mpsc::Sender<Result<FromGateway, Status>>;
 
 impl SidecarSession {
     async fn run(mut self, mut incoming: Streaming<FromSidecar>, outgoing: &AttachSender) -> Result<(), Status> {
-        let (mut view, mut registry) = (self.inputs.view.clone(), self.inputs.registry.clone());
+        let mut view = self.inputs.view.clone();
+        let mut registry = self.inputs.registry.clone();
         let shutdown = self.inputs.shutdown.clone();
         let first = view.borrow_and_update().clone();
         self.update(&first, outgoing).await?;
@@ -222,13 +223,15 @@ impl SidecarSession {
     /// Signs a CSR, within the rate limit. Returns the certificate chain and the digest of the signing CA's key.
     fn sign(&mut self, csr: &[u8]) -> Result<(Vec<Vec<u8>>, Digest), Status> {
         if self.window_began.elapsed() > CERTIFICATE_WINDOW {
-            (self.certificates, self.window_began) = (0, tokio::time::Instant::now());
+            self.certificates = 0;
+            self.window_began = tokio::time::Instant::now();
         }
         self.certificates += 1;
         if self.certificates > CERTIFICATES_PER_WINDOW {
             return Err(Status::resource_exhausted("too many certificate requests"));
         }
-        let (lifetime, now) = (self.inputs.certificate_ttl, SystemTime::now());
+        let lifetime = self.inputs.certificate_ttl;
+        let now = SystemTime::now();
         let registry = self.inputs.registry.borrow().clone();
         self.credential.check_still_valid(&self.inputs.site.cluster, &registry, now)?;
         let authority = self.inputs.authority.current();
@@ -432,7 +435,8 @@ impl control_server::Control for ControlService {
 
     async fn module(&self, request: Request<ModuleRequest>) -> Result<Response<Self::ModuleStream>, Status> {
         let (parts, stream) = mpsc::channel(1);
-        let (inputs, request) = (self.0.clone(), request.into_inner());
+        let inputs = self.0.clone();
+        let request = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = module::stream_module(&inputs, &request, &parts).await {
                 let _ = parts.send(Err(status)).await;
@@ -445,7 +449,8 @@ impl control_server::Control for ControlService {
 
     async fn observe(&self, request: Request<Streaming<Report>>) -> Result<Response<Self::ObserveStream>, Status> {
         let (outgoing, stream) = mpsc::channel(WAITING_MAX);
-        let (inputs, incoming) = (self.0.clone(), request.into_inner());
+        let inputs = self.0.clone();
+        let incoming = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = observe::serve(inputs, incoming, &outgoing).await {
                 let _ = outgoing.send(Err(status)).await;

@@ -273,7 +273,8 @@ mod tests {
         let cluster: ClusterName = cluster.parse().expect("valid");
         let trust_domain = domain.trust_domain(&cluster);
         let root = RootAuthority::create(&domain, now).expect("a root");
-        let (key, leaf) = (PrivateKey::generate().expect("a key"), PrivateKey::generate().expect("a key"));
+        let key = PrivateKey::generate().expect("a key");
+        let leaf = PrivateKey::generate().expect("a key");
         let csr = key.csr().expect("a request");
         let signed = root.sign_cluster(&csr, &trust_domain, INTERMEDIATE_LIFETIME, now).expect("signed");
         let authority = ClusterAuthority::new(key, signed).expect("matches");
@@ -293,11 +294,13 @@ mod tests {
     #[test]
     fn each_proof_is_good_for_its_own_workload_and_bad_ones_for_none() {
         let now = SystemTime::now();
-        let (good, revoked) = (registry(now), revoked(registry(now), now));
+        let good = registry(now);
+        let revoked = revoked(registry(now), now);
         let users = Users::from([(1000, workload())]);
         let by_certificate = || certificate("us-east", Some(&token_id()), now);
         let unknown = TokenId::from_random([2; 8]);
-        let (right, wrong) = (hello(Some(SECRET)), hello(Some(&[8; 32])));
+        let right = hello(Some(SECRET));
+        let wrong = hello(Some(&[8; 32]));
         let cases = [
             ("the token", &right, PresentedCredential::Nothing, &good, None),
             ("a wrong secret", &wrong, PresentedCredential::Nothing, &good, Some(Code::Unauthenticated)),
@@ -340,7 +343,8 @@ mod tests {
         let now = SystemTime::now();
         let domain = site().trust_domain();
         let root = RootAuthority::create(&domain.federation, now).expect("a root");
-        let (key, leaf) = (PrivateKey::generate().expect("a key"), PrivateKey::generate().expect("a key"));
+        let key = PrivateKey::generate().expect("a key");
+        let leaf = PrivateKey::generate().expect("a key");
         let signed = root.sign_cluster(&key.csr().expect("a request"), &domain, INTERMEDIATE_LIFETIME, now);
         let authority = ClusterAuthority::new(key, signed.expect("signed")).expect("matches");
         let id = SpiffeId::workload(domain, workload());
@@ -374,7 +378,8 @@ mod tests {
     #[test]
     fn a_warrant_ends_with_its_token_and_a_certificate_also_by_itself() {
         let now = SystemTime::now();
-        let (good, revoked) = (registry(now), revoked(registry(now), now));
+        let good = registry(now);
+        let revoked = revoked(registry(now), now);
         let token = SidecarCredential::Token(token_id());
         let certificate = SidecarCredential::Certificate { voucher: token_id(), not_after: now + HOUR };
         for credential in [&token, &certificate] {

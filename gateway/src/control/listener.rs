@@ -56,10 +56,14 @@ impl ControlListener {
     ) {
         let acceptor = TlsAcceptor::from(plane.identity().server_config(ClientAuth::AllowFormer, &[ALPN_H2]));
         let handle = |AcceptedConnection { mut stream, permit, peer, .. }| {
-            let (acceptor, plane, server) = (acceptor.clone(), plane.clone(), server.clone());
-            let (outbound, shutdown) = (outbound.clone(), shutdown.clone());
+            let acceptor = acceptor.clone();
+            let plane = plane.clone();
+            let server = server.clone();
+            let outbound = outbound.clone();
+            let shutdown = shutdown.clone();
             async move {
-                let (pending, metrics) = (permit.mark_pending(), plane.metrics());
+                let pending = permit.mark_pending();
+                let metrics = plane.metrics();
                 let mut opening = Preface::new(&mut stream, handshake::HANDSHAKE_WITHIN);
                 let name = match pending.unless_evicted(opening.server_name(), &shutdown, metrics).await? {
                     Err(OpeningError::NoSni) => String::new(),
@@ -101,8 +105,10 @@ mod tests {
         let (plane, connector) = gateway_and_client();
         let metrics = plane.metrics().clone();
         let listener = ControlListener::bind(([127, 0, 0, 1], 0).into()).expect("a port");
-        let (address, shutdown) = (listener.local_addr(), CancellationToken::new());
-        let ((server, mut attached), outbound) = (mpsc::channel(1), Outbound::without_paths(&metrics));
+        let address = listener.local_addr();
+        let shutdown = CancellationToken::new();
+        let (server, mut attached) = mpsc::channel(1);
+        let outbound = Outbound::without_paths(&metrics);
         let serving = tokio::spawn(listener.serve(plane, server, outbound, shutdown.clone()));
 
         let name = ServerName::try_from("gateway.us-east.acme.mesh").expect("a name");

@@ -55,9 +55,13 @@ async fn serve_stream(
 ) -> Result<(), Status> {
     let gone = |_| Status::cancelled("the sidecar disconnected");
     // The number of the last dry run, and the channel for its result.
-    let (mut dry_run, mut waiting) = (0, None::<oneshot::Sender<DryRunResult>>);
-    let (mut view, orders) = (inputs.view.clone(), inputs.live.orders());
-    let (mut interval, mut sent_settings, mut taps) = (REPORT_INTERVAL, None, None);
+    let mut dry_run = 0;
+    let mut waiting = None::<oneshot::Sender<DryRunResult>>;
+    let mut view = inputs.view.clone();
+    let orders = inputs.live.orders();
+    let mut interval = REPORT_INTERVAL;
+    let mut sent_settings = None;
+    let mut taps = None;
     let mut ordered_anew = orders.watch();
     let mut reported = Instant::now();
     loop {
@@ -65,7 +69,8 @@ async fn serve_stream(
         ordered_anew.mark_unchanged();
         let ordered = orders.of(&current, watched.address);
         let settings = settings_for(&inputs.telemetry, &current, watched, ordered.logged);
-        let (next, is_new) = (inputs.live.report_interval(), sent_settings.as_ref() != Some(&settings));
+        let next = inputs.live.report_interval();
+        let is_new = sent_settings.as_ref() != Some(&settings);
         // The first instruction always lists the taps, because the sidecar may still run those of another gateway.
         let has_other_taps = taps.as_ref() != Some(&ordered.taps);
         if is_new || next != interval || has_other_taps {
@@ -75,7 +80,9 @@ async fn serve_stream(
                 taps: has_other_taps.then(|| Taps { taps: ordered.taps.clone() }),
                 ..Instruction::default()
             };
-            (interval, sent_settings, taps) = (next, Some(settings), Some(ordered.taps));
+            interval = next;
+            sent_settings = Some(settings);
+            taps = Some(ordered.taps);
             outgoing.send(Ok(instruction)).await.map_err(gone)?;
         }
         tokio::select! {
@@ -85,7 +92,8 @@ async fn serve_stream(
             changed = view.changed() => if changed.is_err() { return Ok(()) },
             () = given_up(&mut waiting) => waiting = None,
             Some((question, answer)) = asked.recv(), if waiting.is_none() => {
-                (dry_run, waiting) = (dry_run + 1, Some(answer));
+                dry_run += 1;
+                waiting = Some(answer);
                 let instruction = Instruction { dry_run: Some(DryRun { number: dry_run, ..question }), ..Instruction::default() };
                 outgoing.send(Ok(instruction)).await.map_err(gone)?;
             }

@@ -60,7 +60,8 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
     let shown: Vec<&Calls> = all().filter(is_chosen).collect();
     let alone = unfolded(&shown, chosen);
     let mut members: BTreeMap<GraphNodeKey<'_>, BTreeSet<&str>> = BTreeMap::new();
-    let (mut incoming, mut edges) = (BTreeMap::<_, Vec<&Calls>>::new(), BTreeMap::<_, Sum>::new());
+    let mut incoming = BTreeMap::<_, Vec<&Calls>>::new();
+    let mut edges = BTreeMap::<_, Sum>::new();
     let mut plaintext = BTreeMap::new();
     for calls in shown {
         let [from, to] = edge_nodes(calls).map(|(cluster, name)| {
@@ -79,7 +80,8 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
     let left_out = edges.len().saturating_sub(EDGES_MAX);
     let edges: BTreeMap<_, _> = worst_first(edges).into_iter().take(EDGES_MAX).collect();
     let node = |place: GraphNodeKey<'_>| {
-        let (names, mut sum) = (&members[&place], Sum::default());
+        let names = &members[&place];
+        let mut sum = Sum::default();
         let calls = || incoming.get(&place).into_iter().flatten().copied();
         calls().for_each(|calls| sum.add(calls));
         let only = names.first().filter(|_| names.len() == 1);

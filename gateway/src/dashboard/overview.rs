@@ -52,7 +52,8 @@ pub(crate) fn overview(
 
 /// Returns the CLI command that explains these calls, or `None` if the caller has no sidecar in this cluster.
 fn explain_command(now: &GatewaySnapshot, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
-    let (from, to): (ServiceName, ServiceName) = (calls.source.parse().ok()?, calls.service.parse().ok()?);
+    let from: ServiceName = calls.source.parse().ok()?;
+    let to: ServiceName = calls.service.parse().ok()?;
     let instances = now.snapshot.services.get(&from).map(|service| &service.endpoints[..]).unwrap_or_default();
     let is_caller = |sidecar: &Proxy| {
         sidecar.workload == calls.source || instances.iter().any(|instance| instance.address == sidecar.address)
@@ -119,7 +120,8 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
     type Key<'a> = (&'a str, Option<&'a String>, &'a str, Option<&'a String>);
     let mut sums: BTreeMap<Key<'_>, Sum> = BTreeMap::new();
     for calls in calls.iter().filter(|calls| calls.per_second > 0.0) {
-        let (source, service) = (calls.source.as_deref().unwrap_or(OUTSIDE), calls.service.as_deref());
+        let source = calls.source.as_deref().unwrap_or(OUTSIDE);
+        let service = calls.service.as_deref();
         let key = (source, calls.source_cluster.as_ref(), service.unwrap_or(UNKNOWN), calls.cluster.as_ref());
         sums.entry(key).or_default().add(calls);
     }
@@ -167,7 +169,8 @@ fn health_summary(
     let down: Vec<_> = clusters.iter().filter(|cluster| cluster.reach == Reach::Down).collect();
     if let [first, ..] = down.as_slice() {
         let names = down.iter().map(|cluster| cluster.name.as_str()).collect::<Vec<_>>().join(", ");
-        let (verb, since) = (if down.len() == 1 { "does" } else { "do" }, since(now.now, first.heard_at));
+        let verb = if down.len() == 1 { "does" } else { "do" };
+        let since = since(now.now, first.heard_at);
         let text = format!("{names} {verb} not answer{since}. {}{callers}", failover_summary(now, &first.name));
         return verdict(if outage.is_some() { Severity::Bad } else { Severity::Notice }, text, "isthmus cluster list");
     }

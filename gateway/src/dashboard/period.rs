@@ -64,7 +64,8 @@ mod tests {
     use super::*;
 
     fn report(per_second: f64, failed_per_second: f64, history: &[u32], failed: &[u32]) -> TrafficReport {
-        let (history, failed_history) = (history.to_vec(), failed.to_vec());
+        let history = history.to_vec();
+        let failed_history = failed.to_vec();
         let calls = vec![Calls { per_second, failed_per_second, history, failed_history, ..Calls::default() }];
         TrafficReport { calls, ..TrafficReport::default() }
     }

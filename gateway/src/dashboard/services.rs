@@ -34,7 +34,8 @@ pub(crate) fn service_rows(now: &GatewaySnapshot, traffic: &TrafficReport, searc
         (row.failed_per_second, f64::from(u8::from(is_lost)), row.per_second)
     };
     rows.sort_by(|one, other| {
-        let (one, other) = (badness(one), badness(other));
+        let one = badness(one);
+        let other = badness(other);
         other.0.total_cmp(&one.0).then(other.1.total_cmp(&one.1)).then(other.2.total_cmp(&one.2))
     });
     let total = rows.len();
@@ -66,7 +67,8 @@ pub(crate) fn service(
     name: &ServiceName,
 ) -> Option<ServicePage> {
     let known = now.services().services.into_iter().find(|service| service.name == *name)?;
-    let (endpoints, text) = (now.endpoints(name, None).ok()?, name.to_string());
+    let endpoints = now.endpoints(name, None).ok()?;
+    let text = name.to_string();
     let gets = || traffic.calls.iter().filter(|calls| calls.service.as_ref() == Some(&text));
     let makes = traffic.calls.iter().filter(|calls| calls.source.as_ref() == Some(&text));
     let mut sum = Sum::default();

@@ -130,7 +130,8 @@ impl EastWestListener {
         dialed: DialBackReceiver,
         shutdown: CancellationToken,
     ) {
-        let (identity, metrics) = (plane.identity(), plane.metrics().clone());
+        let identity = plane.identity();
+        let metrics = plane.metrics().clone();
         let limit = ConnectionLimit::with_gauge(ListenerLimits::PUBLIC, Direction::EastWest, &metrics);
         let shared = Arc::new(ListenerState {
             known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[ALPN_H2])),
@@ -261,7 +262,8 @@ impl ListenerState {
     /// `None` on failure, which the metrics count.
     async fn read_preface(&self, admitted: &mut AdmittedConnection) -> Option<(ClientHello, PendingConnection)> {
         let AdmittedConnection { stream, peer, entry, relayed } = admitted;
-        let (stop, metrics) = (&self.shutdown, self.metrics());
+        let stop = &self.shutdown;
+        let metrics = self.metrics();
         let mut opening = Preface::new(stream, HELLO_TIMEOUT);
         let senders = if relayed.is_some() { &self.relays } else { &self.load_balancers };
         *peer = senders.client(&mut opening, *peer, entry, stop, metrics).await?;

@@ -118,13 +118,14 @@ mod tests {
 
     #[test]
     fn only_sni_of_member_service_or_named_gateway_is_relayed() {
-        let (mut view, west) = (view(), "us-west".parse::<ClusterName>().expect("valid"));
-        let (locality, proximity) = (view.site.locality.clone(), Proximity::OtherRegion);
+        let mut view = view();
+        let west = "us-west".parse::<ClusterName>().expect("valid");
+        let locality = view.site.locality.clone();
         let cluster = RemoteCluster {
             trust: Default::default(),
             name: west.clone(),
             locality,
-            proximity,
+            proximity: Proximity::OtherRegion,
             gateways: Default::default(),
         };
         view.clusters.insert(west.clone(), Arc::new(cluster));

@@ -43,7 +43,8 @@ impl CallerEvents {
             return states.clone();
         }
         let own = &now.config.cluster;
-        let (mut states, earlier) = (unresponsive_sidecars(state), std::mem::take(&mut self.avoided_since));
+        let mut states = unresponsive_sidecars(state);
+        let earlier = std::mem::take(&mut self.avoided_since);
         for (name, answers) in state.live.calls_by_service_and_cluster() {
             let Some(found) =
                 now.snapshot.services.get(&name).and_then(|service| unplanned_failover(service, own, &answers))

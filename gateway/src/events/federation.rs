@@ -72,7 +72,9 @@ pub(super) struct FederationEvents {
 
 impl FederationEvents {
     pub(super) fn changes_since(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
-        let (were, are, mut changes) = (before.registry.clusters(), now.registry.clusters(), Observations::new());
+        let were = before.registry.clusters();
+        let are = now.registry.clusters();
+        let mut changes = Observations::new();
         let mut add = |kind, cluster: &ClusterName, severity, what| {
             changes.extend([keyed_observation(kind, Some(cluster), severity, what, None)])
         };

@@ -74,7 +74,9 @@ impl ServiceEvents {
             self.evaluate(now, name);
         }
 
-        let (were, are, mut changes) = (before.registry.exports(), now.registry.exports(), Observations::new());
+        let were = before.registry.exports();
+        let are = now.registry.exports();
+        let mut changes = Observations::new();
         for name in were.changed_services(are) {
             let exporters = are.get(name).into_iter().flat_map(|offers| offers.iter()).map(|(cluster, _)| cluster);
             let added = exporters.filter(|cluster| were.get(name).is_none_or(|offers| offers.get(cluster).is_none()));
@@ -214,7 +216,8 @@ fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: boo
         );
     }
     let port = here.and_then(|here| here.port).or_else(|| Some(service.offered_ports().next()?.port))?;
-    let (shares, usual) = (cluster_shares(service, port, own), cluster_shares(&with_gateways_up(service), port, own));
+    let shares = cluster_shares(service, port, own);
+    let usual = cluster_shares(&with_gateways_up(service), port, own);
     // A standby does not open because gateways count as down. Callers decide that, and report it.
     let decision = decide_standby(service, port, |_| None);
     let awaits_callers = shares.keys().any(|cluster| !decision.is_open((cluster != own).then_some(cluster)));
@@ -228,8 +231,9 @@ fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: boo
             is_down: offer.is_down && !awaits_callers && usual.contains_key(offer.cluster),
             ..*offer
         };
-        let (left, percent, ClusterSteering { claim, evacuated_permille }) =
-            (offer.cluster, offer.spillover_percent(), standing(offer.cluster));
+        let left = offer.cluster;
+        let percent = offer.spillover_percent();
+        let ClusterSteering { claim, evacuated_permille } = standing(offer.cluster);
         if percent == 0 || evacuated_permille == WHOLE {
             return None;
         }
@@ -323,7 +327,8 @@ fn export_changes(before: &GatewaySnapshot, now: &GatewaySnapshot, name: &Servic
         let offers = at.registry.exports().get(name).into_iter().flat_map(|offers| offers.iter());
         offers.map(|(cluster, offer)| (cluster.clone(), offer.export.traffic_claim())).collect()
     };
-    let (were, are) = (claims(before), claims(now));
+    let were = claims(before);
+    let are = claims(now);
     let change = |cluster: &ClusterName| {
         let (severity, detail) = match (were.get(cluster), are.get(cluster)) {
             (was, is) if was == is || were.is_empty() => return None,
@@ -435,7 +440,8 @@ mod tests {
     fn unready_new_export_causes_no_event_for_two_minutes() {
         let world = World::sample();
         let at = |seconds: u64| world.state.read(UnixMillis(1_000 * seconds));
-        let (mut services, mut unexported) = (ServiceEvents::from_snapshot(&at(0)), at(0));
+        let mut services = ServiceEvents::from_snapshot(&at(0));
+        let mut unexported = at(0);
         unexported.registry = Arc::default();
         for (before, seconds, count) in [(unexported, 0, 0), (at(0), 119, 0), (at(119), 120, 1)] {
             assert_eq!(services.update(&before, &at(seconds)), Observations::new());

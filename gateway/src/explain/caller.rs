@@ -145,7 +145,8 @@ impl Facts<'_> {
 
     /// Returns instructions for restarting a workload with its sidecar.
     pub(super) fn restart_instructions(&self, proxy: &Proxy) -> String {
-        let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
+        let address = proxy.address;
+        let namespace = proxy.workload.split('/').next().unwrap_or_default();
         match self.now.is_in_pod {
             true => {
                 format!("restart its pod: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`")

@@ -46,7 +46,9 @@ pub(crate) fn simulate_direct_call(
     asked: &ExplainRequest,
     caller: &ExplainedCaller<'_>,
 ) -> Option<DryRunResult> {
-    let (view, (port, protocol), client) = (&now.snapshot, called_port(now, asked)?, caller.instances.first());
+    let view = &now.snapshot;
+    let (port, protocol) = called_port(now, asked)?;
+    let client = caller.instances.first();
     let id = client.and_then(|one| Some(SpiffeId::workload(view.site.trust_domain(), one.istio.clone()?)));
     let credential = id.as_ref().map_or(PeerCredential::None, PeerCredential::Istio);
     let caller = identify(view, credential, client.map(|one| one.address), ForwardedClient::default());

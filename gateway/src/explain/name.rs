@@ -38,7 +38,8 @@ pub(super) fn closest_name(written: &str, known: impl Iterator<Item = String>) -
 
 impl Facts<'_> {
     pub(super) fn check_name(&self) -> StepResult {
-        let (to, own) = (&self.asked.to, self.own_cluster());
+        let to = &self.asked.to;
+        let own = self.own_cluster();
         let export = || self.advise_export();
         if self.now.snapshot.unimported.contains_key(to) {
             let text = format!("{to} is exported, but {own} lacks its namespace, and so does not import it");
@@ -125,9 +126,10 @@ impl Facts<'_> {
 
     /// Describes what the called name resolves to.
     fn describe_resolution(&self, service: &Service) -> StepResult {
-        let (host, to) = (self.asked.host.as_deref().unwrap_or_default(), &service.name);
-        let (instance, cluster) =
-            (InstanceName::from_host(host), ServiceName::from_host_in(host).map(|(_, cluster)| cluster));
+        let host = self.asked.host.as_deref().unwrap_or_default();
+        let to = &service.name;
+        let instance = InstanceName::from_host(host);
+        let cluster = ServiceName::from_host_in(host).map(|(_, cluster)| cluster);
         // A service without a virtual IP resolves to all its instances, so each instance must be reachable.
         let astray = self.now.unreachable_instances(service).find(|one| match &instance {
             Some(name) => (one.cluster, one.hostname) == (&name.cluster, &name.hostname),

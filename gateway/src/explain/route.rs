@@ -51,7 +51,8 @@ impl Facts<'_> {
         if self.caller.first_hop == OutboundHop::Direct {
             return Good("none: routes need a sidecar, or the service's global name".to_owned());
         }
-        let (route, to) = (self.applied_route(), &self.asked.to);
+        let route = self.applied_route();
+        let to = &self.asked.to;
         let failed = |DryRunResult { reason, .. }: &DryRunResult| match &route {
             Some(route) => Bad(format!("{route}: {reason}"), format!("correct {route}, or create its backend")),
             None => Bad(reason.clone(), format!("correct the routes for {to}, or create their backends")),
@@ -75,7 +76,9 @@ impl Facts<'_> {
     /// Returns the name of the route that matches the call. The dry run cannot report it, because data planes receive
     /// rules without names.
     fn applied_route(&self) -> Option<String> {
-        let (service, (port, protocol), to) = (self.called()?, called_port(self.now, self.asked)?, &self.asked.to);
+        let service = self.called()?;
+        let (port, protocol) = called_port(self.now, self.asked)?;
+        let to = &self.asked.to;
         let is_of_ingress = matches!(self.asked.entry, Some(EntryPoint::Ingress { .. }));
         if is_of_ingress || self.asked.host.as_ref().is_some_and(|host| *host != to.host()) {
             return None;
@@ -103,7 +106,8 @@ impl Facts<'_> {
     /// Describes the rule that splits the calls to `backend` (`namespace/name:port`) among clusters. Returns `None`
     /// unless several clusters are eligible.
     fn deciding_rule(&self, backend: &str) -> Option<String> {
-        let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
+        let service = self.backend()?;
+        let port = backend.rsplit_once(':')?.1.parse().ok()?;
         let own_rules = service.for_clients_in(self.caller.sidecars.first().map(|_| &self.asked.from.namespace));
         let service = own_rules.as_ref().unwrap_or(service);
         let may_leave = !self.asked.local || service.calls_may_leave_cluster();

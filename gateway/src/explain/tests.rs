@@ -72,9 +72,15 @@ fn failure_at(
 }
 
 fn dry_run_result(cause: Cause, reason: &str) -> Option<DryRunResult> {
-    let (cluster, upstream) = ("us-west".to_owned(), "127.0.0.1:7".to_owned());
-    let (reason, backend) = (reason.to_owned(), "shop/reviews:80".to_owned());
-    Some(DryRunResult { cause: cause.into(), reason, backend, cluster, upstream, ..DryRunResult::default() })
+    let reason = reason.to_owned();
+    Some(DryRunResult {
+        cause: cause.into(),
+        reason,
+        backend: "shop/reviews:80".to_owned(),
+        cluster: "us-west".to_owned(),
+        upstream: "127.0.0.1:7".to_owned(),
+        ..DryRunResult::default()
+    })
 }
 
 #[test]
@@ -146,7 +152,8 @@ fn remedy_for_policy_denial_names_the_principal_to_allow() {
 
 #[test]
 fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
-    let (asked, distrust) = (explain_request("shop/reviews", Some(80)), || dry_run_result(Cause::Identity, "a reason"));
+    let asked = explain_request("shop/reviews", Some(80));
+    let distrust = || dry_run_result(Cause::Identity, "a reason");
     let expired = Proxy { certificate_ends: Some(UnixMillis(1)), ..proxy() };
     let (_, text, remedy) = failure(&asked, Some(expired), distrust()).expect("it fails");
     assert!(text.contains("has expired") && remedy.contains("status.podIP=127.0.11.9"), "{text}: {remedy}");
@@ -165,10 +172,12 @@ fn remedy_for_unreachable_cluster_shows_its_address_instead_of_the_relay() {
     let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
     service.endpoints = Arc::from([]);
     for gateway in Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut() {
-        (gateway.reach, gateway.east_west) = (Reach::Down, ([127, 0, 0, 9], 15012).into());
+        gateway.reach = Reach::Down;
+        gateway.east_west = ([127, 0, 0, 9], 15012).into();
     }
     Arc::make_mut(&mut now.snapshot).insert(Arc::new(service));
-    let (asked, closed) = (explain_request("shop/reviews", Some(80)), dry_run_result(Cause::Connection, "closed"));
+    let asked = explain_request("shop/reviews", Some(80));
+    let closed = dry_run_result(Cause::Connection, "closed");
     let (.., remedy) = failure_at(&now, &asked, Some(proxy()), closed).expect("it fails");
     assert!(remedy.contains(&format!("us-east reaches {};", now.registry.nodes()[&2].east_west)), "{remedy}");
 }

@@ -98,7 +98,8 @@ impl<T: Send + 'static> FetchCache<T> {
         let unnamed = self.entries.extract_if(.., |address, _| !owners.contains_key(address));
         unnamed.filter_map(|(_, entry)| entry.fetching).for_each(|fetching| fetching.abort());
         for (address, namespace) in owners {
-            let (due, namespace) = (Some(Instant::now()), namespace.clone());
+            let due = Some(Instant::now());
+            let namespace = namespace.clone();
             let new = CacheEntry { value: None, due, failed: None, namespace: namespace.clone(), fetching: None };
             self.entries.entry(address.clone()).or_insert(new).namespace = namespace;
         }
@@ -112,7 +113,9 @@ impl<T: Send + 'static> FetchCache<T> {
         let now = Instant::now();
         for (address, entry) in &mut self.entries {
             if entry.due.take_if(|due| *due <= now).is_some() {
-                let (fetch, asked, address) = (fetch.clone(), address.clone(), address.clone());
+                let fetch = fetch.clone();
+                let asked = address.clone();
+                let address = address.clone();
                 let fetching = self.queue.join(&entry.namespace).run(move || fetch(asked.clone()));
                 entry.fetching = Some(self.fetches.spawn(async move {
                     (address, AssertUnwindSafe(fetching).catch_unwind().await.unwrap_or(Err(FetchError::Panic)))
@@ -143,13 +146,15 @@ impl<T: Send + 'static> FetchCache<T> {
         match fetched {
             Ok(value) => {
                 entry.value = Some(value);
-                (entry.due, entry.failed) = (self.renewed_every.map(|every| Instant::now() + every), None);
+                entry.due = self.renewed_every.map(|every| Instant::now() + every);
+                entry.failed = None;
                 None
             }
             Err(error) => {
                 let last = entry.failed.as_ref().map(|(pause, _)| *pause);
                 let pause = last.map_or(RETRY_FIRST, |pause| (2 * pause).min(RETRY_LAST));
-                (entry.due, entry.failed) = (Some(Instant::now() + pause), Some((pause, FetchProblem::from(&error))));
+                entry.due = Some(Instant::now() + pause);
+                entry.failed = Some((pause, FetchProblem::from(&error)));
                 Some(error).filter(|_| last.is_none())
             }
         }
@@ -193,7 +198,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_address_is_asked_again_after_a_panic() {
-        let (mut cache, namespace) = (FetchCache::<()>::new(None), "shop".parse().expect("valid"));
+        let mut cache = FetchCache::<()>::new(None);
+        let namespace = "shop".parse().expect("valid");
         cache.follow(&[(&namespace, "a".to_owned())].into());
         cache.fetch(async |_| panic!("a flaw"));
         assert!(matches!(cache.next_event().await, CacheEvent::Fetched(_, Some(FetchError::Panic))));

@@ -28,8 +28,8 @@ pub(crate) async fn provider(
         .with_no_client_auth()
         .with_single_cert(vec![certificate.clone()], key)
         .expect("a configuration");
-    let (acceptor, listener) =
-        (TlsAcceptor::from(Arc::new(config)), TcpListener::bind("127.0.0.1:0").await.expect("bound"));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let address = format!("https://localhost:{}", listener.local_addr().expect("bound").port());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

@@ -71,7 +71,8 @@ pub async fn look_up() -> Result<(), String> {
 /// Waits until the cluster's DNS resolves the federation's names. Fails early if the cluster's own names stop
 /// resolving.
 async fn proven() -> Result<(), String> {
-    let (deadline, mut own_answered) = (Instant::now() + EFFECTIVE_WITHIN, Instant::now());
+    let deadline = Instant::now() + EFFECTIVE_WITHIN;
+    let mut own_answered = Instant::now();
     loop {
         if lookup_host(OWN_NAME).await.is_ok() {
             own_answered = Instant::now();

@@ -89,7 +89,8 @@ impl InPod {
         connector: &GatewayConnector,
         means: EnrollMethods,
     ) -> Result<EnrolledGateway, EnrollError> {
-        let (mut last, mut failed) = (LastFailure::default(), None::<FailedToken>);
+        let mut last = LastFailure::default();
+        let mut failed = None::<FailedToken>;
         loop {
             let (reason, pause) = match self.next_step((name, data), config, connector, means, failed.as_ref()).await {
                 Ok(EnrollStep::Found(None)) => return member::found_federation(name, data),
@@ -194,8 +195,8 @@ impl InPod {
         let hosts = self.external_addresses.borrow().clone().unwrap_or_default();
         let first = first_address(&hosts, None, connector.allows_loopback).await;
         let GatewayAddresses { east_west, advertised } = GatewayAddresses::new(first, hosts);
-        let (name, token) =
-            (GatewayName { east_west, advertised, ..name.clone() }, config.join.with_peers(token.clone()));
+        let name = GatewayName { east_west, advertised, ..name.clone() };
+        let token = config.join.with_peers(token.clone());
         member::join(&name, data, &token, config.join.timeouts(), &connector.join_connectors()).await
     }
 

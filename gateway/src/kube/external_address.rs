@@ -25,7 +25,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// does not exist.
 pub(super) async fn poll_external_hosts(client: Client, node: IpAddr, publish: watch::Sender<Option<Vec<HostPort>>>) {
     let services: Api<Service> = Api::namespaced(client, NAMESPACE);
-    let (mut last, began) = (LastFailure::default(), Instant::now());
+    let mut last = LastFailure::default();
+    let began = Instant::now();
     loop {
         let service = services.get_opt(SERVICE).await.map_err(cause);
         match service.and_then(|service| service.map_or(Ok(Vec::new()), |service| external_hosts(&service, node))) {
@@ -62,7 +63,8 @@ fn external_hosts(service: &Service, node: IpAddr) -> Result<Vec<HostPort>, Stri
         let assigned = port.node_port.ok_or_else(|| format!("Service {SERVICE} has no node port yet"))?;
         return Ok(vec![SocketAddr::new(node, number(assigned)?).into()]);
     }
-    let (port, status) = (number(port.port)?, service.status.as_ref());
+    let port = number(port.port)?;
+    let status = service.status.as_ref();
     let listed = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref()).into_iter().flatten();
     let hosts = listed.filter_map(|ingress| ingress.ip.as_ref().or(ingress.hostname.as_ref()));
     let hosts = hosts.filter_map(|host| HostPort::with_default_port(host, port).ok());

@@ -89,12 +89,14 @@ impl InPod {
         let api = Api::<DynamicObject>::all_with(self.client.clone(), &gateway_class());
         let mut classes = api.list(&ListParams::default()).await?.items;
         if !classes.iter().any(|class| class.name_any() == INGRESS) {
-            let (metadata, spec) = (json!({ "name": INGRESS }), json!({ "controllerName": CONTROLLER }));
+            let metadata = json!({ "name": INGRESS });
+            let spec = json!({ "controllerName": CONTROLLER });
             let class = json!({ "apiVersion": format!("{GROUP}/v1"), "kind": "GatewayClass", "metadata": metadata, "spec": spec });
             classes.push(api.patch(INGRESS, &PatchParams::apply(MANAGER).force(), &Patch::Apply(class)).await?);
         }
         for class in classes.iter().filter(|class| class.data["spec"]["controllerName"] == CONTROLLER) {
-            let (reference, known) = (&class.data["spec"]["parametersRef"], &class.data["status"]);
+            let reference = &class.data["spec"]["parametersRef"];
+            let known = &class.data["status"];
             let is_valid =
                 reference.is_null() || (reference["kind"] == "ConfigMap" && reference["namespace"].is_string());
             let invalid = || {

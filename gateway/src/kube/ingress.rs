@@ -48,12 +48,14 @@ impl InPod {
         tasks: &TaskTracker,
         shutdown: &CancellationToken,
     ) -> watch::Receiver<Arc<UnusableSecrets>> {
-        let (shared, (publish, mut unusable)) = (Arc::new(GatewayPorts::new(plane)), watch::channel(Arc::default()));
+        let shared = Arc::new(GatewayPorts::new(plane));
+        let (publish, mut unusable) = watch::channel(Arc::default());
         let following =
             IngressCertificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), publish);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let _ = timeout(CERTIFICATES_WITHIN, unusable.changed()).await;
-        let (pod, plane, open, last) = (self.clone(), plane.clone(), BTreeMap::new(), LastFailure::default());
+        let pod = self.clone();
+        let plane = plane.clone();
         let mut listeners = GatewayListeners {
             pod,
             plane,
@@ -61,8 +63,8 @@ impl InPod {
             shared,
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
-            open,
-            last,
+            open: BTreeMap::new(),
+            last: LastFailure::default(),
         };
         let first = listeners.plane.view().ingress_ports.clone();
         listeners.bind(&first);

@@ -145,7 +145,8 @@ impl InjectionSettings {
     }
 
     fn build_patch(&self, pod: &Value, constraints: &Constraints) -> Vec<Value> {
-        let (spec, metadata) = (&pod["spec"], &pod["metadata"]);
+        let spec = &pod["spec"];
+        let metadata = &pod["metadata"];
         let (probes, mut patch) = take_over_probes(spec);
         let sidecar = InjectedSidecar {
             user: user::choose_uid(spec, constraints.uid_range.as_deref()),
@@ -329,7 +330,8 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
 /// Rewrites the kubelet's checks to go through the sidecar, as application health checks. HTTPS checks are not
 /// rewritten, and pass through the sidecar unchanged.
 fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Value>) {
-    let (mut probes, mut patch) = (BTreeMap::new(), Vec::new());
+    let mut probes = BTreeMap::new();
+    let mut patch = Vec::new();
     // Among init containers, only native sidecars have health checks.
     let containers = ["containers", "initContainers"].into_iter().flat_map(|list| {
         let containers = spec[list].as_array().into_iter().flatten().enumerate();

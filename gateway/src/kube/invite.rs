@@ -61,7 +61,8 @@ async fn answer(secrets: &Api<Secret>, secret: Secret, create_token: &CreateToke
         }
     };
     let data = BTreeMap::from([(TOKEN_KEY.to_owned(), ByteString(token.to_string().into_bytes()))]);
-    let (name, answered) = (secret.name_any(), Secret { data: Some(data), ..secret });
+    let name = secret.name_any();
+    let answered = Secret { data: Some(data), ..secret };
     // The replace fails if the Secret has changed since it was read.
     secrets.replace(&name, &PostParams::default(), &answered).await.map(drop).map_err(|error| error.to_string())
 }

@@ -128,7 +128,8 @@ impl LeaseCandidate {
         let mut lease = self.leases.get_opt(LEASE).await?.unwrap_or(Lease { metadata, spec: None });
         let unreachable = self.unreachable.borrow_and_update().clone();
         let names: Vec<&str> = unreachable.keys().map(Label::as_str).collect();
-        let (own, lost) = (self.pod.pod.name.as_str(), self.pod.pods_to_remove(&unreachable).await?);
+        let own = self.pod.pod.name.as_str();
+        let lost = self.pod.pods_to_remove(&unreachable).await?;
         let may_seize = may_seize(&lease, own, &lost);
         lease.annotations_mut().insert(UNREACHABLE_ANNOTATION.to_owned(), names.join(","));
         let spec = lease.spec.get_or_insert_default();
@@ -183,7 +184,8 @@ mod tests {
             renew_time: Timestamp::from_second(second).ok().map(MicroTime),
             ..LeaseSpec::default()
         };
-        let (mut seen, start) = (ObservedLease::default(), Instant::now());
+        let mut seen = ObservedLease::default();
+        let start = Instant::now();
         let mut is_free = |spec, after| seen.is_free(&spec, "isthmus-1", start + Duration::from_secs(after));
         assert!(!is_free(renewed(0), 0), "its date is long past");
         assert!(!is_free(renewed(1), 14) && !is_free(renewed(1), 28), "a renewal counts from when it is seen");

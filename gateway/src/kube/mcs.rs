@@ -164,10 +164,14 @@ fn exports_including_drained(registry: &Registry, cluster: &ClusterName, catalog
 impl InPod {
     /// Reconciles the imported services' objects for as long as this gateway leads.
     pub(super) async fn write_imports(&self, mut inputs: LeaderInputs, mut unreachable: UnreachableSiblings) {
-        let (mut siblings, mut written, mut again) =
-            (self.ready_siblings.clone(), AppliedObjects::default(), Instant::now());
+        let mut siblings = self.ready_siblings.clone();
+        let mut written = AppliedObjects::default();
+        let mut again = Instant::now();
         // `done` holds the inputs of the last complete write, to skip catalog changes that only concern endpoints.
-        let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, FailureBackoff::default());
+        let mut done = None;
+        let mut next = again;
+        let mut paused_until = again;
+        let mut troubles = FailureBackoff::default();
         loop {
             let registry = inputs.registry.borrow_and_update().clone();
             let source = inputs.source.borrow_and_update().clone();
@@ -215,7 +219,8 @@ impl InPod {
             }
             let changed = tokio::select! {
                 () = sleep_until(next) => {
-                    (done, next) = (None, Instant::now() + AGAIN_EVERY);
+                    done = None;
+                    next = Instant::now() + AGAIN_EVERY;
                     true
                 }
                 changed = inputs.registry.changed() => changed.is_ok(),
@@ -301,7 +306,8 @@ impl InPod {
         imports: Option<&ApiResource>,
     ) -> Result<(), Error> {
         let Some(api) = self.api(place, imports) else { return Ok(()) };
-        let (params, mut object) = (PatchParams::apply(MANAGER).force(), object.clone());
+        let params = PatchParams::apply(MANAGER).force();
+        let mut object = object.clone();
         if let (McsKind::ServiceImport, Some(served)) = (place.kind, imports) {
             object["apiVersion"] = served.api_version.as_str().into();
         }
@@ -346,7 +352,8 @@ mod tests {
             namespace: NAMESPACE.to_owned(),
             name: format!("{INSTANCE_PREFIX}{name}"),
         };
-        let (mut written, now) = (AppliedObjects::default(), Instant::now());
+        let mut written = AppliedObjects::default();
+        let now = Instant::now();
         written.replace_objects([(place("named"), None), (place("other"), None)].into());
         written.assigned.listed_instances.insert(place("named").name);
         assert_eq!(written.differences(BTreeMap::new(), now).0, []);

@@ -62,7 +62,8 @@ async fn service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
 /// Finds the Service CIDRs on Kubernetes before 1.33, which has no ServiceCIDR API. Dry-runs a Service with an
 /// out-of-range ClusterIP, and reads the valid range from the error (`pkg/registry/core/service/ipallocator`).
 async fn probe_service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
-    let (services, mut ranges) = (Api::<Service>::namespaced(client.clone(), NAMESPACE), Vec::new());
+    let services = Api::<Service>::namespaced(client.clone(), NAMESPACE);
+    let mut ranges = Vec::new();
     // Addresses for documentation (RFC 5737, RFC 3849).
     for address in ["192.0.2.1", "2001:db8:ffff::1"] {
         let trial = json!({ "metadata": { "name": "isthmus-range" }, "spec": { "clusterIP": address, "ports": [{ "port": 1 }] } });
@@ -80,7 +81,8 @@ fn cidr_from_error(refusal: &str) -> Option<IpNet> {
 }
 
 async fn pod_cidrs(client: &Client) -> Result<Vec<String>, Error> {
-    let (mut page, mut networks) = (ListParams::default().limit(NODES_PER_PAGE), Vec::new());
+    let mut page = ListParams::default().limit(NODES_PER_PAGE);
+    let mut networks = Vec::new();
     loop {
         let list = Api::<Node>::all(client.clone()).list(&page).await?;
         let written = list.items.into_iter().filter_map(|node| node.spec?.pod_cidrs).flatten();

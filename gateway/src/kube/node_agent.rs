@@ -45,7 +45,8 @@ async fn serve(node: &str) -> anyhow::Result<()> {
     let (store, writer) = reflector::store();
     let events = watcher(Api::<Pod>::all(super::client().await?), selected).default_backoff().reflect(writer);
     let mut events = events.ready_chunks(usize::from(u8::MAX)).boxed();
-    let (mut changed, mut failure) = (Instant::now(), LastFailure::default());
+    let mut changed = Instant::now();
+    let mut failure = LastFailure::default();
     tracing::info!(node, "watching the node's pods");
     loop {
         let pause = (changed.elapsed() / 10).clamp(SCAN_INTERVAL_MIN, SCAN_INTERVAL_MAX);

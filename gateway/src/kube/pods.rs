@@ -33,7 +33,8 @@ impl InPod {
         let running = ListParams::default().fields("status.phase=Running").limit(PODS_MAX);
         let pods = timeout(LIST_TIMEOUT, pods.list(&running)).await.into_iter().flatten().flatten();
         let instance = |pod: Pod| {
-            let (account, labels) = (pod.spec.as_ref()?.service_account_name.as_ref()?, pod.labels());
+            let account = pod.spec.as_ref()?.service_account_name.as_ref()?;
+            let labels = pod.labels();
             // A ReplicaSet's name is its Deployment's name followed by the pod template hash.
             let hash = labels.get("pod-template-hash").map(|hash| format!("-{hash}")).unwrap_or_default();
             let owners = pod.owner_references().iter().filter_map(|owner| owner.name.strip_suffix(&hash));

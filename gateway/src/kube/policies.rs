@@ -221,7 +221,8 @@ mod tests {
                 .as_array()
                 .cloned()
         };
-        let (targets, others) = ([target.clone()], [others]);
+        let targets = [target.clone()];
+        let others = [others];
         let first = next(&others, None, &targets).expect("news");
         assert_eq!((&first[0], &first[1]["ancestorRef"]), (&others[0], &target));
         assert_eq!(next(&first, None, &targets), None, "nothing has changed");

@@ -24,7 +24,8 @@ impl InPod {
         let mut routes: StatusWatch<NamespacedName> =
             StatusWatch::start(&self.client, GROUP, &["v1", "v1beta1", "v1alpha3", "v1alpha2"], kind.text()).await;
         while routes.is_due(&mut inputs).await {
-            let (registry, source) = (inputs.registry.borrow().clone(), inputs.source.borrow().clone());
+            let registry = inputs.registry.borrow().clone();
+            let source = inputs.source.borrow().clone();
             let exports = registry.exports_visible_to(&inputs.cluster);
             let mut result = Ok(());
             for (name, known) in &routes.objects {

@@ -39,7 +39,8 @@ impl InPod {
     }
 
     async fn remove_scaled_down_gateways(&self, inputs: &LeaderInputs) -> anyhow::Result<()> {
-        let (registry, peers) = (inputs.registry.borrow().clone(), inputs.peers.borrow().clone());
+        let registry = inputs.registry.borrow().clone();
+        let peers = inputs.peers.borrow().clone();
         let is_up = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
         let down = registry
             .nodes()

@@ -79,9 +79,18 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
         };
         let api: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
         let events = watch(api, watcher::Config::default()).backoff(Pauses::default()).boxed();
-        let (objects, listed, troubles) = (BTreeMap::new(), BTreeMap::new(), FailureBackoff::default());
-        let (writer, paused_until) = (StatusWriter { client: client.clone(), resource }, Instant::now());
-        Self { writer, objects, events, listed, is_listed: false, due: None, paused_until, troubles }
+        let writer = StatusWriter { client: client.clone(), resource };
+        let paused_until = Instant::now();
+        Self {
+            writer,
+            objects: BTreeMap::new(),
+            events,
+            listed: BTreeMap::new(),
+            is_listed: false,
+            due: None,
+            paused_until,
+            troubles: FailureBackoff::default(),
+        }
     }
 
     /// Waits until the status of some object may have to change. False if `inputs` have ended.
@@ -111,7 +120,10 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
         match event {
             Event::Init => self.listed.clear(),
             Event::InitApply(object) => self.listed.extend(to_watched_object(object)),
-            Event::InitDone => (self.objects, self.is_listed) = (take(&mut self.listed), true),
+            Event::InitDone => {
+                self.objects = take(&mut self.listed);
+                self.is_listed = true;
+            }
             Event::Apply(object) => self.objects.extend(to_watched_object(object)),
             Event::Delete(object) => drop(to_watched_object(object).and_then(|(name, _)| self.objects.remove(&name))),
         }

@@ -55,11 +55,13 @@ impl InPod {
         registry: watch::Receiver<Arc<Registry>>,
         peers: watch::Receiver<Arc<PeerTable>>,
     ) -> UnreachableSiblings {
-        let (own, (sender, unreachable)) = (self.clone(), watch::channel(Arc::default()));
+        let own = self.clone();
+        let (sender, unreachable) = watch::channel(Arc::default());
         tokio::spawn(async move {
             while !sender.is_closed() {
-                let (siblings, registry, peers) =
-                    (own.siblings.borrow().clone(), registry.borrow().clone(), peers.borrow().clone());
+                let siblings = own.siblings.borrow().clone();
+                let registry = registry.borrow().clone();
+                let peers = peers.borrow().clone();
                 let reach = |name: &Label| Some(peers.get(&registry.member(&cluster, name)?.0)?.reach);
                 let has_witness = siblings.keys().any(|name| reach(name) == Some(Reach::Up));
                 let mut down = BTreeMap::clone(&siblings);
@@ -87,7 +89,8 @@ impl InPod {
         sibling: (Label, SocketAddr),
         has_live_sibling: bool,
     ) -> Option<(Label, SocketAddr)> {
-        let (pods, name) = (self.pods(), sibling.0.as_str());
+        let pods = self.pods();
+        let name = sibling.0.as_str();
         let roll_call = async {
             set_present(&pods, name, false).await?;
             sleep(PROBE_TIMEOUT).await;

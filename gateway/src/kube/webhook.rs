@@ -105,7 +105,8 @@ impl Injector {
             accept_each(&mut listener, &shutdown, async |stream, peer: SocketAddr| {
                 let entry = gate.wait_for_permit(peer.ip()).await;
                 let Some(tls) = shown.borrow().clone() else { return };
-                let (routes, shutdown) = (routes.clone(), shutdown.clone());
+                let routes = routes.clone();
+                let shutdown = shutdown.clone();
                 tokio::spawn(async move {
                     let pending = entry.mark_pending();
                     let serving = async {
@@ -183,7 +184,8 @@ impl InPod {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), NAMESPACE);
         let secret = secrets.get_opt(SECRET).await.map_err(cause)?;
         let entry = |name: &str| secret.as_ref().and_then(|secret| Some(secret.data.as_ref()?.get(name)?.0.clone()));
-        let (current, former) = (entry(CERTIFICATE), entry(FORMER));
+        let current = entry(CERTIFICATE);
+        let former = entry(FORMER);
         let metadata = ObjectMeta { name: Some(SECRET.to_owned()), ..ObjectMeta::default() };
         let mut next = secret.clone().unwrap_or(Secret { metadata, ..Secret::default() });
         if current.as_deref().is_none_or(|current| is_due(current, SystemTime::now())) {
@@ -261,11 +263,12 @@ async fn inject(State(injector): State<Injector>, request: Request) -> Result<Js
 
 /// Reads a namespace's ResourceQuotas, LimitRanges and UID range from the API server's cache.
 async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
-    let (namespace, cached) = (namespace.parse::<Label>().ok()?, ListParams::default().match_any());
+    let namespace = namespace.parse::<Label>().ok()?;
+    let cached = ListParams::default().match_any();
     let quotas: Api<ResourceQuota> = Api::namespaced(client.clone(), namespace.as_str());
     let ranges: Api<LimitRange> = Api::namespaced(client.clone(), namespace.as_str());
-    let (namespaces, own) =
-        (Api::<Namespace>::all(client.clone()), cached.clone().fields(&format!("metadata.name={namespace}")));
+    let namespaces = Api::<Namespace>::all(client.clone());
+    let own = cached.clone().fields(&format!("metadata.name={namespace}"));
     let (quotas, ranges, own) =
         tokio::try_join!(quotas.list(&cached), ranges.list(&cached), namespaces.list(&own)).ok()?;
     let mut quotas = quotas.into_iter().filter_map(|quota| quota.spec?.hard);
@@ -301,7 +304,8 @@ mod tests {
 
     #[test]
     fn a_certificate_is_due_by_its_own_dates() {
-        let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
+        let now = SystemTime::now();
+        let day = Duration::from_secs(24 * 3600);
         let certificate = SelfSigned::create(HOST, LIFETIME, now).expect("made").certificate;
         let due = [now - day, now, now + RENEW_AFTER - day, now + RENEW_AFTER + day].map(|at| is_due(&certificate, at));
         assert_eq!(due, [true, false, false, true]);

@@ -52,7 +52,8 @@ impl ComparisonPool {
         reporter: &ReporterId,
         reports: Vec<ComparisonReport>,
     ) -> Vec<ComparisonReport> {
-        let (mut table, now) = (self.0.lock(), Instant::now());
+        let mut table = self.0.lock();
+        let now = Instant::now();
         if table.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
             table.swept_at = Some(now);
             table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + REPORT_TTL));
@@ -129,8 +130,8 @@ mod tests {
             sleep(Duration::from_millis(10)).await;
             let reporter =
                 ReporterId { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
-            let (subject, results) =
-                (("shop/reviews".parse().expect("valid"), None, 80), vec![(None, Tally { calls, ..Tally::default() })]);
+            let subject = ("shop/reviews".parse().expect("valid"), None, 80);
+            let results = vec![(None, Tally { calls, ..Tally::default() })];
             pool.exchange_reports(&reporter, vec![ComparisonReport { subject, results, moved: Vec::new() }])
                 .pop()
                 .map(|pooled| pooled.results[0].1.calls)

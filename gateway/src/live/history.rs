@@ -123,7 +123,8 @@ impl TrafficHistory {
         rings.fine.spread(now, covers, FINE_STEP, |step, part, parts| step.add(&tally.part(part, parts)));
         rings.coarse.spread(now, covers, STEP, |(calls, failed), part, parts| {
             let part = tally.part(part, parts);
-            (*calls, *failed) = (calls.saturating_add(part.count), failed.saturating_add(part.failed));
+            *calls = calls.saturating_add(part.count);
+            *failed = failed.saturating_add(part.failed);
         });
     }
 
@@ -183,7 +184,8 @@ impl TrafficHistory {
         is_wanted: impl Fn(&Edge) -> bool,
         with_history: bool,
     ) -> Vec<Observed> {
-        let (fine, coarse) = (number(now, FINE_STEP), number(now, STEP));
+        let fine = number(now, FINE_STEP);
+        let coarse = number(now, STEP);
         self.retain(|rings| rings.coarse.last + STEPS as u64 >= coarse);
         let wanted = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
         let observed = |(edge, rings): (&Edge, &Rings)| {

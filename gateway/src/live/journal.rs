@@ -82,7 +82,8 @@ impl JournalEntry {
             duration_ms.filter(|millis| *millis > 0).map(|millis| format!(" for {}{ending}", span(millis))),
             cause.as_ref().map(|cause| format!(": {cause}")),
         ];
-        let (text, ended_at) = (parts.into_iter().flatten().collect(), running.is_none().then_some(self.changed_at));
+        let text = parts.into_iter().flatten().collect();
+        let ended_at = running.is_none().then_some(self.changed_at);
         let Self { at, last_at, count, .. } = *self;
         Event { at, key: self.key.clone(), severity, text, cause, count, duration_ms, last_at, ended_at }
     }
@@ -115,7 +116,8 @@ impl Journal {
         changes: BTreeMap<EventKey, Observation>,
     ) -> Vec<Event> {
         self.entries.retain(|entry| entry.present.is_some() || now.since(entry.changed_at) <= EVENT_RETENTION);
-        let (mut states, mut news) = (truncate_with_notice(states, STATES_MAX, "states"), Vec::new());
+        let mut states = truncate_with_notice(states, STATES_MAX, "states");
+        let mut news = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.present.is_some()) {
             let seen = states.remove(&entry.key);
             if seen != entry.present {

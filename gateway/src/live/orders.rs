@@ -87,7 +87,8 @@ impl ObserveOrders {
     /// # Errors
     /// [`OrderError`].
     pub fn tap(&self, service: &ServiceName, tap: Tap) -> Result<Watched, OrderError> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.taps.retain(|_, running| running.asked + ASKED_WITHIN > now);
         if !state.taps.contains_key(&tap.id) && state.taps.len() >= TAPS_MAX {
             return Err(OrderError::TooManyTaps);
@@ -95,8 +96,8 @@ impl ObserveOrders {
         let running = state.taps.entry(tap.id).or_insert_with(|| {
             tracing::info!(%service, filter = tap.filter, "the requests to a service are watched");
             self.changed.send_replace(());
-            let (service, records) = (service.clone(), Vec::new());
-            ActiveTap { service, tap, began: now, asked: now, records, seen: 0, answered: BTreeSet::new() }
+            let service = service.clone();
+            ActiveTap { service, tap, began: now, asked: now, records: Vec::new(), seen: 0, answered: BTreeSet::new() }
         });
         if running.began + TAP_LASTS_MAX <= now {
             return Err(OrderError::Over);
@@ -115,7 +116,8 @@ impl ObserveOrders {
     /// # Errors
     /// [`OrderError::TooManyLogs`].
     pub fn log(&self, service: &ServiceName, filter: LogFilter, lasts: Duration) -> Result<(), OrderError> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.logs.retain(|_, (_, until)| *until > now);
         if !state.logs.contains_key(service) && state.logs.len() >= LOGS_MAX {
             return Err(OrderError::TooManyLogs);
@@ -129,7 +131,8 @@ impl ObserveOrders {
     /// Returns the orders for the sidecar of the workload at `address`.
     #[must_use]
     pub fn of(&self, view: &View, address: IpAddr) -> Ordered {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let is_there = |service: &ServiceName| view.has_instance(service, address);
         let taps = state.taps.values().filter(|running| running.ends() > now && is_there(&running.service));
         let logs = state.logs.iter().filter(|(service, (_, until))| *until > now && is_there(service));
@@ -169,8 +172,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_order_is_for_the_instances_of_a_service_and_ends_by_itself() {
-        let (orders, service) = (ObserveOrders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
-        let (here, elsewhere) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let orders = ObserveOrders::default();
+        let service = "shop/reviews".parse::<ServiceName>().expect("valid");
+        let here = IpAddr::from([10, 0, 0, 1]);
+        let elsewhere = IpAddr::from([10, 0, 0, 2]);
         let domain: TrustDomain = "us-east.acme.mesh".parse().expect("valid");
         let site = Site {
             federation: domain.federation,
@@ -196,7 +201,8 @@ mod tests {
 
     #[test]
     fn there_are_eight_taps_at_most() {
-        let (orders, service) = (ObserveOrders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
+        let orders = ObserveOrders::default();
+        let service = "shop/reviews".parse::<ServiceName>().expect("valid");
         let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }).map(drop);
         assert!((0..8).all(|id| begin(id).is_ok()) && begin(3).is_ok());
         assert_eq!(begin(9), Err(OrderError::TooManyTaps));

@@ -105,7 +105,8 @@ async fn query(
     now: u64,
     hours: u32,
 ) -> Result<BTreeMap<String, Vec<f64>>, QueryError> {
-    let (step, ServiceName { namespace, name }) = (step(hours), service);
+    let step = step(hours);
+    let ServiceName { namespace, name } = service;
     let over = step.max(RATE_OVER_MIN);
     let query = format!(
         "sum by (destination_cluster) (rate(istio_requests_total{{reporter=\"source\",\
@@ -133,7 +134,8 @@ async fn query(
 }
 
 async fn get(server: &Uri, target: &str) -> Result<String, QueryError> {
-    let (scheme, authority) = (server.scheme_str(), server.authority().ok_or(QueryError::Address)?);
+    let scheme = server.scheme_str();
+    let authority = server.authority().ok_or(QueryError::Address)?;
     let host = authority.host().trim_start_matches('[').trim_end_matches(']');
     let is_secure = scheme == Some("https");
     let port = authority.port_u16().unwrap_or(if is_secure { 443 } else { 80 });

@@ -106,7 +106,8 @@ impl HealthChecker {
     async fn run(mut self, mut first_round: Option<mpsc::Sender<Infallible>>) {
         let mut known: Option<Health> = None;
         loop {
-            let (settings, began) = (self.settings.borrow_and_update().clone(), Instant::now());
+            let settings = self.settings.borrow_and_update().clone();
+            let began = Instant::now();
             let attempts = if std::mem::take(&mut self.is_starting) { settings.unhealthy } else { 1 };
             let health = Health::record_result(known, &settings, self.passes_within(attempts).await, Instant::now());
             if known.replace(health).map(|before| before.is_healthy) != Some(health.is_healthy) {
@@ -144,7 +145,8 @@ impl HealthChecker {
     }
 
     async fn run_check(&self) -> bool {
-        let (_turn, CheckKey { address, path, .. }) = (self.permits.acquire().await, &self.key);
+        let _turn = self.permits.acquire().await;
+        let CheckKey { address, path, .. } = &self.key;
         let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
         let answer = Box::pin(timeout(CHECK_TIMEOUT, probe.run(*address))).await;
         // 2xx and 3xx pass, as with the kubelet.
@@ -180,7 +182,8 @@ pub(super) async fn run_checks(
     let mut before: Option<Arc<LocalCatalog>> = None;
     let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
     loop {
-        let (current, mut removed) = (catalog.borrow_and_update().clone(), std::mem::take(&mut running));
+        let current = catalog.borrow_and_update().clone();
+        let mut removed = std::mem::take(&mut running);
         let (first_round, mut ended) = mpsc::channel(1);
         for (key, wanted) in wanted_checks(&current) {
             let task = removed.remove(&key).unwrap_or_else(|| {
@@ -283,11 +286,13 @@ mod tests {
         let mut catalog = LocalCatalog::default();
         for (name, count, port) in [("shop/a", 4_090, 80), ("shop/b", 10, 80), ("shop/c", 1, 81)] {
             let endpoint = |number: u32| -> Endpoint {
-                let (address, ports) = (Ipv4Addr::from(0x0A00_0000 + number), BTreeMap::from([(port, port)]));
+                let address = Ipv4Addr::from(0x0A00_0000 + number);
+                let ports = BTreeMap::from([(port, port)]);
                 let fields = serde_json::json!({"address": address, "ports": ports, "workload": name, "ready": true});
                 serde_json::from_value(fields).expect("an endpoint")
             };
-            let (endpoints, health) = ((0..count).map(endpoint).collect(), Some(Arc::new(CHECK)));
+            let endpoints = (0..count).map(endpoint).collect();
+            let health = Some(Arc::new(CHECK));
             catalog
                 .services
                 .insert(name.parse().expect("valid"), LocalService { endpoints, health, ..LocalService::default() });

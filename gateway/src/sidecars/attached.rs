@@ -358,7 +358,10 @@ impl Registration {
 
     /// Records that the sidecar got a certificate from the authority with the key `issuer`.
     pub(crate) fn record_certificate(&self, issuer: Digest, ends: SystemTime) {
-        self.update(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
+        self.update(|sidecar| {
+            sidecar.issuer = Some(issuer);
+            sidecar.certificate_ends = Some(ends);
+        });
     }
 
     /// Whether the sidecar must be asked to renew its certificate.
@@ -419,7 +422,8 @@ impl ObservedSidecar {
     /// Records the reported state of the sidecar's plug-ins and redirection.
     pub(crate) fn record_state(&self, plugins: Vec<PluginState>, redirection_lost: bool) {
         if let Some(sidecar) = self.attached.table.lock().by_number.get_mut(&self.number) {
-            (sidecar.plugins, sidecar.redirection_lost) = (plugins, redirection_lost);
+            sidecar.plugins = plugins;
+            sidecar.redirection_lost = redirection_lost;
         }
     }
 

@@ -36,7 +36,8 @@ impl SidecarSources {
 
     /// Registers a sidecar that has authenticated from `address`.
     pub(crate) fn register(&self, address: IpAddr) -> SourceGuard {
-        let (mut sources, address) = (self.lock(), address.to_canonical());
+        let mut sources = self.lock();
+        let address = address.to_canonical();
         if !sources.sidecars.contains_key(&address) {
             sources.cached_addresses = None;
             sources.local_address = sources.local_address.or_else(|| local_address_towards(address));
@@ -73,7 +74,8 @@ fn local_address_towards(other: IpAddr) -> Option<IpAddr> {
 
 impl Drop for SourceGuard {
     fn drop(&mut self) {
-        let (sources, address) = (self.0.clone(), self.1);
+        let sources = self.0.clone();
+        let address = self.1;
         let release = async move {
             tokio::time::sleep(ADDRESS_RETENTION).await;
             let mut sources = sources.lock();
@@ -94,8 +96,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn source_address_expires_a_minute_after_its_last_sidecar_detaches() {
-        let (sources, address) = (SidecarSources::default(), IpAddr::from([127, 0, 0, 5]));
-        let (first, second) = (sources.register(address), sources.register("::ffff:127.0.0.5".parse().expect("valid")));
+        let sources = SidecarSources::default();
+        let address = IpAddr::from([127, 0, 0, 5]);
+        let first = sources.register(address);
+        let second = sources.register("::ffff:127.0.0.5".parse().expect("valid"));
         let listed = sources.all();
         drop(first);
         tokio::time::sleep(2 * ADDRESS_RETENTION).await;

@@ -88,9 +88,12 @@ fn apply(registry: &mut Registry, origin: &str, command: Command) -> Result<Outc
 fn agreed() -> Registry {
     let federation = "acme.mesh".parse().expect("valid");
     let mut registry = Registry::default();
-    let (east, west) = (introduction("us-east", 1, 15443), introduction("us-west", 2, 25443));
+    let east = introduction("us-east", 1, 15443);
+    let west = introduction("us-west", 2, 25443);
     let token = BearerToken::mint(federation, west.cluster.clone(), Vec::new(), Digest([0; 32]));
-    let (id, secret_hash, gateway) = (token.id, token.secret.hash(), east.gateway.clone());
+    let id = token.id;
+    let secret_hash = token.secret.hash();
+    let gateway = east.gateway.clone();
     let expires_at = UnixMillis::from(SystemTime::now()).saturating_add(Duration::from_secs(60));
     let grant = fixture::join("us-west");
     let steps = [
@@ -218,7 +221,8 @@ impl World {
         let snapshot = Arc::new(sources.build(7));
         let publish = watch::Sender::new(Arc::new(registry.clone()));
         let registry = Arc::new(Mutex::new(registry));
-        let (proposed, published) = (registry.clone(), publish.clone());
+        let proposed = registry.clone();
+        let published = publish.clone();
         let proposals = Proposals::new(move |command| {
             let mut registry = proposed.lock();
             let outcome = apply(&mut registry, "us-east", command);

@@ -29,7 +29,8 @@ pub(super) struct ClusterInfo {
 
 impl ClusterInfo {
     pub(super) fn register(group: &mut Registry) -> Self {
-        let (info, round_trips) = (Family::default(), Family::default());
+        let info = Family::default();
+        let round_trips = Family::default();
         group.register("cluster_info", "The region and zone of each cluster", Family::clone(&info));
         let help = "The usual round trip to the nearest gateway of each cluster that answers";
         group.register("cluster_round_trip_seconds", help, Family::clone(&round_trips));

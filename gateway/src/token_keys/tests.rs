@@ -94,8 +94,9 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let (name, catalog) = catalog_with_issuer(&address);
     let (source, catalog) = watch::channel(Arc::new(catalog));
     let outside = on_loopback(tls);
-    let (issuers, problems) = (FetchCache::new(Some(FETCH_EVERY)), FetchProblems::default());
-    let mut fetcher = JwksFetcher { catalog, issuers, keys: TokenKeys::default(), outside, problems };
+    let issuers = FetchCache::new(Some(FETCH_EVERY));
+    let mut fetcher =
+        JwksFetcher { catalog, issuers, keys: TokenKeys::default(), outside, problems: FetchProblems::default() };
     let catalog = fetcher.catalog.borrow().clone();
     let known = |fetcher: &JwksFetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
         Keys::Known(keys) => keys.iter().filter_map(|key| key.id.clone()).collect::<Vec<_>>(),
@@ -133,16 +134,24 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
 #[test]
 fn a_namespace_cannot_keep_others_from_their_keys() {
     let policy = |selects: Vec<Selector>, address: String| {
-        let (audiences, places, claim_headers) = Default::default();
-        let (issuer, keys, payload_header) = ("idp".to_owned(), Keys::At(address), None);
-        let rule = JwtRule { issuer, audiences, keys, places, forwards: false, payload_header, claim_headers };
+        let keys = Keys::At(address);
+        let rule = JwtRule {
+            issuer: "idp".to_owned(),
+            audiences: Default::default(),
+            keys,
+            places: Default::default(),
+            forwards: false,
+            payload_header: None,
+            claim_headers: Default::default(),
+        };
         RequestAuthentication { selects, rules: Arc::from([rule]) }
     };
     let name = |name: String| NamespacedName::try_from(name).expect("valid");
     let whole = |namespace: &str| vec![Selector::Namespace(namespace.parse().expect("valid"))];
     let flood = (0..ISSUERS.limit + 9)
         .map(|number| (name(format!("other/{number}")), policy(whole("other"), format!("https://a.example/{number}"))));
-    let (own, in_vain) = ("https://idp.example/keys".to_owned(), "https://idp.example/none".to_owned());
+    let own = "https://idp.example/keys".to_owned();
+    let in_vain = "https://idp.example/none".to_owned();
     let few = [
         (name("shop/login".to_owned()), policy(whole("shop"), own.clone())),
         (name("other/in-vain".to_owned()), policy(Vec::new(), in_vain.clone())),

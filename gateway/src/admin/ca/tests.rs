@@ -120,7 +120,8 @@ async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted()
     let world = World::sample();
     let refused = async |next: api::NextRoot| start(&world.state, Some(next)).await.expect_err("refused").message;
     let made = |domain: &str| RootAuthority::create(&domain.parse().expect("valid"), SystemTime::now()).expect("made");
-    let (root, other) = (made("acme.mesh"), made("other.mesh"));
+    let root = made("acme.mesh");
+    let other = made("other.mesh");
     let certificate = |root: &RootAuthority| Blob(root.certificate().to_vec());
     let offline = |certificate| api::NextRoot::Offline { certificate };
     assert!(refused(offline(certificate(&other))).await.contains("made for the federation other.mesh"));
@@ -132,7 +133,8 @@ async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted()
         Envelopes(envelopes.collect())
     };
     let own = |root: &RootAuthority, envelopes| api::NextRoot::Own { certificate: certificate(root), envelopes };
-    let (mine, stranger) = (world.state.opening_key.public(), OpeningKey::generate().expect("made").public());
+    let mine = world.state.opening_key.public();
+    let stranger = OpeningKey::generate().expect("made").public();
     assert!(refused(own(&root, Envelopes::default())).await.contains("keepers of the root's key have changed"));
     assert!(refused(own(&root, sealed(&root, &stranger))).await.contains("cannot be opened by this gateway"));
     let anothers_key = own(&root, sealed(&made("acme.mesh"), &mine));

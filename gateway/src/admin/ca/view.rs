@@ -58,7 +58,8 @@ impl GatewaySnapshot {
 
     fn rotation(&self) -> Option<api::Rotation> {
         let trust = self.registry.trust()?;
-        let (rotation, root) = (trust.rotation()?, trust.roots().last()?);
+        let rotation = trust.rotation()?;
+        let root = trust.roots().last()?;
         let waits_for: BTreeSet<NodeId> = self.registry.rotation_waits_for().into_iter().collect();
         let mut by_cluster: BTreeMap<&ClusterName, Vec<(NodeId, &NodeRecord)>> = BTreeMap::new();
         for (id, node) in self.registry.members() {
@@ -77,7 +78,8 @@ impl GatewaySnapshot {
             skipped: nodes.iter().any(|(id, _)| rotation.skipped.contains(id) && !waits_for.contains(id)),
             gateways: nodes.iter().map(|(id, node)| progress(*id, node, self.reach_of(*id), &waits_for)).collect(),
         });
-        let (phase, started_at) = (rotation.phase, rotation.started_at);
+        let phase = rotation.phase;
+        let started_at = rotation.started_at;
         Some(api::Rotation { root: root.key, phase, started_at, clusters: clusters.collect() })
     }
 

@@ -43,7 +43,8 @@ fn site() -> Site {
 }
 
 fn authority() -> ClusterAuthority {
-    let (site, now) = (site(), SystemTime::now());
+    let site = site();
+    let now = SystemTime::now();
     let root = RootAuthority::create(&site.federation, now).expect("made");
     let key = PrivateKey::generate().expect("made");
     let csr = key.csr().expect("made");
@@ -68,7 +69,8 @@ impl TestServer {
         let config = ControlSocketConfig { path: dir.path().join("control.sock"), workloads: users.clone() };
         let (view, watched) = watch::channel(known);
         let (registry, agreed) = watch::channel(Arc::default());
-        let (attached, shutdown) = (SidecarTracker::default(), CancellationToken::new());
+        let attached = SidecarTracker::default();
+        let shutdown = CancellationToken::new();
         let service = ControlService::new(ControlContext {
             site: site(),
             authority: LiveAuthority::new(authority()),

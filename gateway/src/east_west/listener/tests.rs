@@ -45,7 +45,8 @@ impl Port {
         let load_balancers = LoadBalancers::new(&[IpAddr::from(BALANCER).into()], "here");
         let listener = EastWestListener::bind(([0, 0, 0, 0], 0).into(), load_balancers).expect("a port");
         let address = ([127, 0, 0, 1], listener.local_addr().port()).into();
-        let (metrics, shutdown) = (plane.metrics().clone(), CancellationToken::new());
+        let metrics = plane.metrics().clone();
+        let shutdown = CancellationToken::new();
         let relay =
             Relay::new(true, watch::Sender::default().subscribe(), watch::Sender::default().subscribe(), &metrics);
         let gateway = "gw-1".parse().expect("valid");
@@ -160,7 +161,8 @@ async fn load_balancers_must_send_a_proxy_header_and_others_must_not() {
 async fn idle_client_behind_load_balancer_evicts_only_its_own_connections() {
     raise_file_limit();
     let mut port = Port::serve();
-    let (hostile, good) = ([192, 0, 2, 66], [192, 0, 2, 7]);
+    let hostile = [192, 0, 2, 66];
+    let good = [192, 0, 2, 7];
     let early = port.connect(BALANCER, &version_1(good)).await;
     let mut crowd = Vec::new();
     for _ in 0..TOO_MANY {

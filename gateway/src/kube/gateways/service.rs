@@ -156,7 +156,8 @@ struct AppliedServices {
 impl InPod {
     /// Maintains the Services, including the shared one in a cluster without the Gateway API.
     pub(super) async fn keep_services(&self, mut inputs: LeaderInputs, publish: watch::Sender<Troubles>) {
-        let (mut written, mut failures) = (AppliedServices::default(), FailureBackoff::default());
+        let mut written = AppliedServices::default();
+        let mut failures = FailureBackoff::default();
         loop {
             let source = inputs.source.borrow_and_update().clone();
             let catalog = &source.catalog;
@@ -189,7 +190,8 @@ impl InPod {
         limits: &ObjectSettings,
         written: &mut AppliedServices,
     ) -> Result<Troubles, Error> {
-        let (services, wanted) = (Api::<Service>::namespaced(self.client.clone(), NAMESPACE), wanted(catalog));
+        let services = Api::<Service>::namespaced(self.client.clone(), NAMESPACE);
+        let wanted = wanted(catalog);
         for known in catalog.ingress_services.iter() {
             written.targets.0.entry(known.gateway.clone()).or_insert_with(|| known.ports.clone());
         }
@@ -202,18 +204,18 @@ impl InPod {
         if wanted.is_empty() {
             return Ok(troubles);
         }
-        let (owners, east_west) = (self.owners().await?, services.get_opt(EAST_WEST_SERVICE).await?);
-        let (kind, claims) = (east_west.and_then(|service| service.spec?.type_), listener_claims(&catalog.gateways));
+        let owners = self.owners().await?;
+        let east_west = services.get_opt(EAST_WEST_SERVICE).await?;
+        let kind = east_west.and_then(|service| service.spec?.type_);
+        let claims = listener_claims(&catalog.gateways);
         for (gateway, ports) in wanted.iter().filter(|(_, ports)| !ports.is_empty()) {
             let ports = written.targets.assign(gateway.as_ref(), ports, &catalog.ingress_services);
             let writing = async {
-                let (name, settings) = (
-                    service_name(gateway.as_ref()),
-                    self.read_service_settings(gateway.as_ref(), catalog, limits).await?,
-                );
+                let name = service_name(gateway.as_ref());
+                let settings = self.read_service_settings(gateway.as_ref(), catalog, limits).await?;
                 let mut service = service_manifest(&name, kind.as_deref().unwrap_or("LoadBalancer"), &ports, &settings);
-                let (metadata, shared) =
-                    (&mut service["metadata"], if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY });
+                let metadata = &mut service["metadata"];
+                let shared = if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY };
                 metadata["annotations"][SERVES_ANNOTATION] =
                     gateway.as_ref().map_or_else(|| shared.to_owned(), ToString::to_string).into();
                 metadata["annotations"][CLAIMS_ANNOTATION] = claims_annotation(claims.get(gateway)).into();
@@ -293,10 +295,8 @@ mod tests {
     fn service_overridden_to_cluster_ip_drops_load_balancer_fields() {
         let annotations = json!({ "service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8", "a": "b" });
         let spec = json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"], "externalTrafficPolicy": "Cluster" });
-        let (class, team) = (
-            json!({ "metadata": { "annotations": annotations }, "spec": spec }),
-            json!({ "spec": { "type": "ClusterIP" } }),
-        );
+        let class = json!({ "metadata": { "annotations": annotations }, "spec": spec });
+        let team = json!({ "spec": { "type": "ClusterIP" } });
         let settings = [class, team].map(|settings| ServiceFields::read(&settings).expect("valid"));
         let service = service_manifest("gw", "LoadBalancer", &[], &settings);
         assert_eq!(service["metadata"]["annotations"], json!({ "a": "b" }));
@@ -305,7 +305,8 @@ mod tests {
 
     #[test]
     fn target_port_is_unique_per_gateway_port_and_stable() {
-        let (mut targets, ports) = (TargetPorts::default(), (1..=64).collect());
+        let mut targets = TargetPorts::default();
+        let ports = (1..=64).collect();
         let name = |number| NamespacedName::try_from(format!("shop/{number}")).expect("valid");
         let first = targets.assign(Some(&name(0)), &ports, &[]);
         let all: BTreeSet<u16> = (0..16)

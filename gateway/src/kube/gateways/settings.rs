@@ -126,7 +126,8 @@ fn restricts_access(name: &str, value: &Value, of_class: Option<&Value>) -> bool
     if !SOURCE_RANGE_FIELDS.contains(&name) {
         return name == "spec/type" && *value == "ClusterIP";
     }
-    let (own, wider) = (parse_cidrs(value), of_class.map(parse_cidrs));
+    let own = parse_cidrs(value);
+    let wider = of_class.map(parse_cidrs);
     let is_within = |own: &IpNet| wider.as_ref().is_none_or(|all| all.iter().flatten().any(|one| one.contains(own)));
     // An empty list admits all clients.
     own.is_some_and(|own| !own.is_empty() && own.iter().all(is_within))
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn team_may_set_only_allowlisted_service_fields() {
-        let (none, team) = (Value::Null, annotated("lb.example.com/scheme", "public"));
+        let none = Value::Null;
+        let team = annotated("lb.example.com/scheme", "public");
         let name = "annotations/lb.example.com/scheme".to_owned();
         assert_eq!(check(&none, &team, &["labels/*", "spec/*"]), Err(SettingError::NotListed(name.clone())));
         assert_eq!(check(&none, &team, &["annotations/lb.example.com/*"]), Ok(()));

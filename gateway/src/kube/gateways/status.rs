@@ -135,7 +135,8 @@ impl StatusInputs<'_> {
 
     /// Returns the status of a Gateway or ListenerSet; `None` if another controller manages it.
     pub(super) fn status(&self, name: &NamespacedName, known: &WatchedObject) -> Option<Value> {
-        let (gateway, before) = (self.catalog.gateways.get(name)?, &known.data["status"]);
+        let gateway = self.catalog.gateways.get(name)?;
+        let before = &known.data["status"];
         let listeners = gateway.listeners.iter().map(|listener| {
             let named = before["listeners"].as_array().into_iter().flatten().find(|known| known["name"] == listener.name);
             json!({
@@ -227,7 +228,8 @@ mod tests {
             let addresses = assigned.iter().map(ToString::to_string).collect();
             let service = IngressService { gateway: Some(name.clone()), addresses, ..IngressService::default() };
             let catalog = LocalCatalog { gateways, ingress_services: [service].into(), ..LocalCatalog::default() };
-            let (unusable, troubles) = (&UnusableSecrets::default(), &Troubles::new());
+            let unusable = &UnusableSecrets::default();
+            let troubles = &Troubles::new();
             let inputs = StatusInputs { catalog: &catalog, unusable, troubles, node: [10, 0, 0, 1].into() };
             inputs.addresses(&name, &[]).1.map(|refusal| refusal.reason.to_string())
         };

@@ -98,14 +98,17 @@ impl IngressCertificates {
         publish: watch::Sender<Arc<UnusableSecrets>>,
     ) {
         let mut look_at = Instant::now();
-        let (mut secrets, mut authorities) = (Recent(BTreeMap::new()), Recent(BTreeMap::new()));
+        let mut secrets = Recent(BTreeMap::new());
+        let mut authorities = Recent(BTreeMap::new());
         loop {
             let current = view.borrow_and_update().clone();
-            let (wanted, mut seen, is_due) =
-                (terminated_chains(&current), current.ingress_ports.clone(), look_at <= Instant::now());
+            let wanted = terminated_chains(&current);
+            let mut seen = current.ingress_ports.clone();
+            let is_due = look_at <= Instant::now();
             drop(current);
             self.refresh_objects(&wanted, is_due).await;
-            let (found, now) = (self.validate_secrets(&wanted), Instant::now());
+            let found = self.validate_secrets(&wanted);
+            let now = Instant::now();
             let unusable = UnusableSecrets {
                 secrets: secrets.report(found.secrets, now),
                 authorities: authorities.report(found.authorities, now),
@@ -196,9 +199,11 @@ impl IngressCertificates {
     /// Notes the usable certificates, and returns the problems. A Secret that is spoiled keeps its last certificate,
     /// but one that is gone does not.
     fn validate_secrets(&mut self, wanted: &TlsChains) -> UnusableSecrets {
-        let (mut unusable, mut usable) = (UnusableSecrets::default(), BTreeMap::new());
+        let mut unusable = UnusableSecrets::default();
+        let mut usable = BTreeMap::new();
         for name in wanted.values().flat_map(|tls| &tls.secrets).collect::<BTreeSet<_>>() {
-            let (object, known) = (CaBundleRef::Secret(name.clone()), self.usable.remove(name));
+            let object = CaBundleRef::Secret(name.clone());
+            let known = self.usable.remove(name);
             let read = self
                 .data_entry(&object, CHAIN)
                 .and_then(|chain| Ok([chain.to_vec(), self.data_entry(&object, KEY)?.to_vec()]));
@@ -231,7 +236,8 @@ impl IngressCertificates {
 
     /// Returns the TLS of each chain. One whose clients cannot be checked has none.
     fn build_tls_configs(&mut self, wanted: &TlsChains) -> ChainCertificates {
-        let (mut before, mut all) = (std::mem::take(&mut self.made), ChainCertificates::new());
+        let mut before = std::mem::take(&mut self.made);
+        let mut all = ChainCertificates::new();
         for (name, settings) in wanted {
             let pem = client_ca_refs(settings)
                 .filter_map(|object| self.data_entry(object, AUTHORITIES).ok())
@@ -272,7 +278,8 @@ mod tests {
 
     #[test]
     fn a_problem_is_reported_until_every_gateway_has_looked_again() {
-        let (mut recent, seen) = (Recent(BTreeMap::new()), Instant::now());
+        let mut recent = Recent(BTreeMap::new());
+        let seen = Instant::now();
         let missing = BTreeMap::from([("wildcard", "there is no Secret".to_owned())]);
         assert_eq!(recent.report(missing.clone(), seen), missing);
         // The Secret may have appeared just before this gateway's next look, and just after that of another one.

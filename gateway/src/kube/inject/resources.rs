@@ -76,8 +76,8 @@ impl Constraints {
         let all = |field: fn(&LimitRangeItem) -> &Option<BTreeMap<String, Quantity>>| {
             self.ranges.iter().filter_map(move |range| amount(&field(range).as_ref()?.get(resource)?.0))
         };
-        let (min, max) =
-            (all(|range| &range.min).fold(0.0, f64::max), all(|range| &range.max).fold(f64::MAX, f64::min));
+        let min = all(|range| &range.min).fold(0.0, f64::max);
+        let max = all(|range| &range.max).fold(f64::MAX, f64::min);
         let ratio = all(|range| &range.max_limit_request_ratio).fold(f64::MAX, f64::min);
         let limit = limit.map(|limit| limit.max(request).max(min).min(max));
         // Rounded up, so that the ratio holds for the quantity too.

@@ -87,7 +87,8 @@ fn with_istio_pod_gets_tls_mode_label_and_istiod_token() {
     };
     let sidecars = InjectionSettings { istio: Some(istio), ..sidecars() };
     let injected = |metadata| injected(&sidecars, metadata);
-    let (pod, label) = (injected(json!({})), ISTIO_TLS_LABEL.0);
+    let pod = injected(json!({}));
+    let label = ISTIO_TLS_LABEL.0;
     assert_eq!(pod["metadata"]["labels"][label], "istio");
     assert_eq!(pod["spec"]["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"]["audience"], "istio-ca");
     let proxy = &pod["spec"]["initContainers"][1];

@@ -22,7 +22,8 @@ pub(super) fn choose_uid(spec: &Value, range: Option<&str>) -> u32 {
 
 fn parse(range: &str) -> Option<RangeInclusive<u32>> {
     let (start, rest) = range.split_once(['/', '-'])?;
-    let (start, rest): (u32, u32) = (start.parse().ok()?, rest.parse().ok()?);
+    let start: u32 = start.parse().ok()?;
+    let rest: u32 = rest.parse().ok()?;
     Some(start.max(1)..=if range.contains('/') { start.checked_add(rest)?.checked_sub(1)? } else { rest })
 }
 

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn a_condition_keeps_its_time_until_it_changes() {
-        let (registry, east) = (exported(80), "us-east".parse().expect("valid"));
+        let registry = exported(80);
+        let east = "us-east".parse().expect("valid");
         let offers = registry.exports().get(&"shop/reviews".parse().expect("valid"));
         let said = |conditions: &[Value]| -> Vec<String> {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -44,7 +44,8 @@ fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Op
 impl InPod {
     /// Reconciles the ServiceExports' status for as long as this gateway leads.
     pub(in crate::kube) async fn report_exports(&self, mut inputs: LeaderInputs) {
-        let (group, versions) = ("multicluster.x-k8s.io", ["v1beta1", "v1alpha1"]);
+        let group = "multicluster.x-k8s.io";
+        let versions = ["v1beta1", "v1alpha1"];
         let mut exports = StatusWatch::start(&self.client, group, &versions, "ServiceExport").await;
         let mut absent = Absent::new();
         while exports.is_due(&mut inputs).await {
@@ -63,8 +64,10 @@ impl InPod {
         resource: &ApiResource,
         absent: &mut Absent,
     ) -> Result<(), Error> {
-        let (registry, source) = (inputs.registry.borrow().clone(), inputs.source.borrow().clone());
-        let (catalog, now) = (&source.catalog, now());
+        let registry = inputs.registry.borrow().clone();
+        let source = inputs.source.borrow().clone();
+        let catalog = &source.catalog;
+        let now = now();
         let is_exported = |name: &ServiceName| catalog.services.get(name).is_some_and(|service| service.exported);
         absent.retain(|name, (at, _)| exports.contains_key(name) && !is_exported(name) && at.elapsed() < ABSENT_FOR);
         let mut failure = None;

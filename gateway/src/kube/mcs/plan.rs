@@ -108,7 +108,8 @@ impl Assigned {
             return Some(*assigned);
         }
         let taken: BTreeSet<u16> = self.ports.values().copied().chain(BLOCKED_PORTS).collect();
-        let (first, end) = (*PORTS.start(), *PORTS.end());
+        let first = *PORTS.start();
+        let end = *PORTS.end();
         let next = self.last.saturating_add(1).max(first);
         let free = (next..=end).chain(first..next).find(|port| !taken.contains(port))?;
         self.last = free;
@@ -153,7 +154,8 @@ pub(super) struct PlanInputs<'a> {
 pub(super) fn desired_objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<McsObjectKey, DesiredObject> {
     let PlanInputs { exports, imports, .. } = known;
     assigned.adopt_existing_ports(imports);
-    let (mut objects, addressed) = (BTreeMap::new(), instances_within_limits(known.headless, assigned));
+    let mut objects = BTreeMap::new();
+    let addressed = instances_within_limits(known.headless, assigned);
     let accepted =
         exports.iter().filter(|(name, _)| imports.namespaces.contains_key(&name.namespace) && !name.is_alias());
     assigned.listed_instances.clear();
@@ -197,7 +199,8 @@ fn instances_within_limits<'a>(
         queue.extend(own.into_iter().enumerate().map(|(turn, instance)| (turn, name, instance)));
     }
     queue.sort_by_key(|(turn, _, instance)| (*turn, instance.vip.is_none()));
-    let (mut addressed, mut ports) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    let mut addressed = BTreeMap::<_, Vec<_>>::new();
+    let mut ports = 0;
     for (_, name, instance) in queue.iter().take(INSTANCES_MAX) {
         ports += instance.ports.len();
         if ports <= INSTANCE_PORTS_MAX {
@@ -220,7 +223,8 @@ fn add_object(
 }
 
 fn add_import(objects: &mut BTreeMap<McsObjectKey, DesiredObject>, name: &ServiceName, object: Value, status: Value) {
-    let (namespace, name) = (name.namespace.to_string(), name.name.to_string());
+    let namespace = name.namespace.to_string();
+    let name = name.name.to_string();
     let place = McsObjectKey { kind: McsKind::ServiceImport, namespace, name };
     objects.insert(place, DesiredObject { object, status: Some(status) });
 }
@@ -305,8 +309,9 @@ fn add_aliases(
     let named = |port: &ServicePort| {
         Some((port.name.as_ref().map(ToString::to_string).unwrap_or_default(), *import.ports.get(&port.port)?))
     };
-    let (namespace, service, ports) =
-        (name.namespace.as_str(), name.name.as_str(), ports.iter().filter_map(named).collect());
+    let namespace = name.namespace.as_str();
+    let service = name.name.as_str();
+    let ports = ports.iter().filter_map(named).collect();
     let none = BTreeSet::new();
     add_slices(
         objects,

@@ -42,7 +42,8 @@ pub(super) fn processes_by_pod(host: u64) -> BTreeMap<String, NamespaceProcess> 
     let pids =
         fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let holder = |pid| {
-        let (uid, namespace) = (pod_uid_of_process(pid)?, fs::metadata(proc_path(pid, "ns/net")).ok()?.ino());
+        let uid = pod_uid_of_process(pid)?;
+        let namespace = fs::metadata(proc_path(pid, "ns/net")).ok()?.ino();
         Some((uid, NamespaceProcess { pid, start_time: read_start_time(pid)?, namespace }))
             .filter(|_| namespace != host)
     };
@@ -99,7 +100,8 @@ mod tests {
 
     #[test]
     fn pod_uid_is_parsed_for_each_cgroup_driver() {
-        let (systemd, other) = (UID.replace('-', "_"), UID.replace('0', "1"));
+        let systemd = UID.replace('-', "_");
+        let other = UID.replace('0', "1");
         for groups in [
             format!("5:memory:/kubepods/burstable/pod{UID}/abc\n0::/\n"),
             format!(

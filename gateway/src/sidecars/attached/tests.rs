@@ -98,7 +98,8 @@ async fn sidecar_is_listed_as_unresponsive_when_its_observe_reports_stop() {
 async fn noncompliant_sidecar_is_detached_only_after_its_grace_period() {
     let attached = SidecarTracker::default();
     let patience = Duration::from_secs(30);
-    let (slow, fine) = (attach(&attached), attach(&attached));
+    let slow = attach(&attached);
+    let fine = attach(&attached);
     fine.record_roots(Arc::from([vec![2]]));
     tokio::time::advance(patience).await;
     let late = attach(&attached);

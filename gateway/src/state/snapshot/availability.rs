@@ -70,7 +70,8 @@ impl GatewaySnapshot {
     }
 
     fn disk_failure(&self) -> Option<String> {
-        let (disk, directory) = ((self.replicas)(), self.config.data_dir.display());
+        let disk = (self.replicas)();
+        let directory = self.config.data_dir.display();
         if disk.file_bytes > 0 && disk.disk_free_bytes < DISK_FREE_MIN {
             return Some(format!(
                 "the disk under {directory} is full: free space or enlarge it, and the registry resumes automatically"
@@ -98,7 +99,8 @@ impl GatewaySnapshot {
     /// Returns a warning if only one cluster is a keeper, or a notice if an upgraded federation has not set roles yet.
     /// Both name the command to run.
     pub(super) fn missing_keepers(&self) -> Option<Problem> {
-        let (registry, keepers) = (&self.registry, self.registry.keeper_clusters());
+        let registry = &self.registry;
+        let keepers = self.registry.keeper_clusters();
         let first = keepers.first()?;
         let voters = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster) == ClusterRole::Voter);
         let second = voters.min_by_key(|cluster| self.is_undialed(cluster));

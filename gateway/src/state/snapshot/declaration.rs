@@ -9,7 +9,8 @@ impl GatewaySnapshot {
     /// Returns the problems with `declare`, if this cluster is an administrator. In other clusters, `declare` has no
     /// effect until a takeover.
     pub(super) fn declaration_problems(&self) -> Vec<api::Problem> {
-        let (registry, own) = (&self.registry, &self.config.cluster);
+        let registry = &self.registry;
+        let own = &self.config.cluster;
         let Some(declared) = self.config.declare.as_ref().filter(|_| registry.is_administrator(own)) else {
             return Vec::new();
         };
@@ -39,7 +40,8 @@ impl GatewaySnapshot {
 
     fn unusable_credentials(&self, declared: &Declaration) -> impl Iterator<Item = String> {
         declared.credentials.iter().flatten().filter_map(|credential| {
-            let (cluster, id) = (&credential.cluster, &credential.fingerprint.id);
+            let cluster = &credential.cluster;
+            let id = &credential.fingerprint.id;
             let token = self.registry.token(id).ok()?;
             let is_trusted = self.registry.trust()?.roots().iter().any(|root| root.key == token.root);
             let why = match token.revoked_at {

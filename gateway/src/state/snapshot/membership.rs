@@ -30,7 +30,8 @@ impl GatewaySnapshot {
     }
 
     fn region_mismatch(&self) -> Option<Problem> {
-        let (cluster, stated) = (&self.config.cluster, &self.config.locality.region);
+        let cluster = &self.config.cluster;
+        let stated = &self.config.locality.region;
         let bound = self.registry.terms_of(cluster).region.filter(|bound| bound != stated)?;
         let why = format!(
             "this cluster is registered in region {bound}, but configured for {stated}: correct `locality`, or have an administrator \

@@ -9,7 +9,8 @@ use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
     pub(crate) fn replicas(&self) -> api::RegistryView {
-        let (status, view) = (&self.status, (self.replicas)());
+        let status = &self.status;
+        let view = (self.replicas)();
         let leader = status.leader;
         let replica = |replica: ReplicaView| api::Replica {
             member: self.member(replica.node),

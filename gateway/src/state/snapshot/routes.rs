@@ -31,7 +31,8 @@ impl GatewaySnapshot {
     }
 
     fn why_missing(&self, backend: &RouteBackend) -> Option<String> {
-        let (view, name) = (&self.snapshot, &backend.service);
+        let view = &self.snapshot;
+        let name = &backend.service;
         // The catalog source already reports invalid backends and undefined subsets.
         if backend.external.is_some() || *backend == RouteBackend::invalid(backend.weight) {
             return None;
