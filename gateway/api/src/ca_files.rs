@@ -268,7 +268,8 @@ mod tests {
     }
 
     fn signed() -> String {
-        let (zeros, none) = ("00".repeat(32), "\"\"");
+        let zeros = "00".repeat(32);
+        let none = "\"\"";
         format!(
             "{{\"cluster\":\"a\",\"gateway\":\"b\",\"authority_key\":\"{zeros}\",\"certificates\":\
              {{\"gateway\":{none},\"intermediate\":{none},\"root\":\"{zeros}\",\"not_after\":0}}}}"

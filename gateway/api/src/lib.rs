@@ -405,7 +405,8 @@ impl Problem {
     /// Creates a problem that is not about a manifest.
     #[must_use]
     pub fn about(about: String, severity: &str, reason: &str) -> Self {
-        let (severity, reason) = (severity.to_owned(), reason.to_owned());
+        let severity = severity.to_owned();
+        let reason = reason.to_owned();
         Self { about: Some(about), file: None, line: None, object: None, severity, reason, since: None }
     }
 
