@@ -35,7 +35,9 @@ fn split_key(line: &str) -> Option<(usize, bool, &str, &str)> {
 fn read(file: &str) -> (String, Vec<Key>) {
     let text = std::fs::read_to_string(Path::new(ROOT).join(file)).expect("there");
     let (introduction, text) = text.split_once("\n\n").expect("a first paragraph");
-    let (mut keys, mut heading, mut comment) = (Vec::<Key>::new(), "", Vec::new());
+    let mut keys = Vec::<Key>::new();
+    let mut heading = "";
+    let mut comment = Vec::new();
     let mut parents: Vec<(usize, String)> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty()) {
         if let Some(title) = line.strip_prefix("# --- ") {
@@ -54,7 +56,8 @@ fn read(file: &str) -> (String, Vec<Key>) {
         }
         parents.push((column, name.to_owned()));
         assert!(!comment.is_empty(), "{file}: describe `{name}` in a comment above it");
-        let (path, meaning) = (parents.iter().map(|(_, name)| name.clone()).collect(), comment.join(" "));
+        let path = parents.iter().map(|(_, name)| name.clone()).collect();
+        let meaning = comment.join(" ");
         keys.push(Key { heading: heading.to_owned(), path, value: value.to_owned(), meaning });
         comment.clear();
     }
