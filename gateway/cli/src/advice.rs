@@ -64,7 +64,8 @@ impl CliTarget {
             Self::Context(name) => (format!("--context {} ", shell_quote(name)), &["isthmus", "kubectl"][..]),
             Self::Admin(address) => (format!("--admin {} ", shell_quote(address)), &["isthmus"][..]),
         };
-        let (mut completed, mut rest) = (String::new(), text);
+        let mut completed = String::new();
+        let mut rest = text;
         while let Some((word, after)) = rest.split_once(' ') {
             completed.extend([word, " "]);
             let program = word.rsplit(['`', '(', '\n']).next().filter(|program| programs.contains(program));

@@ -68,7 +68,8 @@ pub(crate) fn ask_confirmation(question: &str) -> Result<bool, CliError> {
     /// `yes` and the line ending. A longer input cannot be a yes.
     const ANSWER_BYTES_MAX: u64 = 8;
     notify(format_args!("{question} Type yes:"));
-    let (mut answer, input) = (String::new(), io::stdin());
+    let mut answer = String::new();
+    let input = io::stdin();
     if input.is_terminal() {
         input.read_line(&mut answer)?;
     } else {

@@ -178,7 +178,8 @@ fn show(file: &Path, identity: &Path, output: Output) -> Result<(), CliError> {
     let federation = image.domain().map(ToString::to_string).unwrap_or_default();
     let members = members(&image.registry);
     let root = if image.has_root_key() { "sealed" } else { "offline" };
-    let (revision, tokens) = (image.registry.revision(), image.registry.tokens().len());
+    let revision = image.registry.revision();
+    let tokens = image.registry.tokens().len();
     let json = json!({
         "federation": federation,
         "taken_at": image.taken_at,

@@ -316,7 +316,8 @@ pub(super) fn describe_terms(change: &TermsChange) -> String {
 
 /// Waits until a draining cluster has no exports, and prints the progress.
 async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
-    let (began, mut reported) = (tokio::time::Instant::now(), None);
+    let began = tokio::time::Instant::now();
+    let mut reported = None;
     loop {
         let answer = match asker.client.get("/v1/clusters").await {
             // The drain continues although a poll fails, so retry.

@@ -92,7 +92,8 @@ impl CreateArgs {
                 RootCertificate::load(file, federation, SystemTime::now()).map_err(|error| failed(file, error))?;
             return Ok((federation.clone(), root.key()));
         }
-        let (status, ca) = (asker.client.get("/v1/status").await?, asker.client.get("/v1/ca").await?);
+        let status = asker.client.get("/v1/status").await?;
+        let ca = asker.client.get("/v1/ca").await?;
         let status: Status = serde_json::from_value(status).map_err(|error| unreadable(&error))?;
         let ca: Ca = serde_json::from_value(ca).map_err(|error| unreadable(&error))?;
         let unfounded = || CliError::Unavailable("the gateway has not received the registry yet".to_owned());

@@ -27,7 +27,8 @@ pub(super) struct Args {
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let diagnosis = asker.client.get("/v1/diagnosis").await?;
-    let (path, text) = (args.out.display(), format!("{diagnosis:#}\n"));
+    let path = args.out.display();
+    let text = format!("{diagnosis:#}\n");
     let failed = |error| CliError::Failed(format!("cannot write {path}: {error}"));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&args.out).map_err(failed)?;
     file.write_all(text.as_bytes()).map_err(failed)?;

@@ -48,7 +48,9 @@ pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
     if !args.watch {
         return asker.print(json!(Events { events }), format_table);
     }
-    let (began, mut answered_at, mut known) = (Instant::now(), Instant::now(), BTreeSet::new());
+    let began = Instant::now();
+    let mut answered_at = Instant::now();
+    let mut known = BTreeSet::new();
     loop {
         // Compare events without their timestamps, which differ between the gateways that may respond.
         let state = |event: &Event| (event.key.clone(), event.count, event.ended_at.is_some(), event.cause.clone());
@@ -63,7 +65,10 @@ pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
         sleep(WATCH_INTERVAL).await;
         let within = (answered_at.elapsed() + WATCH_OVERLAP).min(args.since.saturating_add(began.elapsed()));
         match fetch_events(asker, within).await {
-            Ok(next) => (events, answered_at) = (next, Instant::now()),
+            Ok(next) => {
+                events = next;
+                answered_at = Instant::now();
+            }
             Err(error) => {
                 notify(format_args!("isthmus: {}", error.to_string().lines().next().unwrap_or_default()));
             }
@@ -87,7 +92,8 @@ fn format_row(event: &Event) -> [String; 3] {
     let time = |at| moment(at).replace('T', " ").replace('Z', "");
     let began = time(event.at);
     let end = event.ended_at.filter(|end| *end != event.at).map(|end| {
-        let (end, word) = (time(end), if event.duration_ms.is_some() { "ended" } else { "last" });
+        let end = time(end);
+        let word = if event.duration_ms.is_some() { "ended" } else { "last" };
         let same_day = end.split_once(' ').filter(|(day, _)| began.starts_with(day));
         format!(" ({word} {})", same_day.map_or(&*end, |(_, time)| time))
     });

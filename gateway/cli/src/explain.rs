@@ -74,14 +74,17 @@ impl FromStr for RequestLineArgument {
 }
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
-    let (ServiceArgument(to, port), RequestLineArgument(method, path)) = (args.to, args.request);
+    let ServiceArgument(to, port) = args.to;
+    let RequestLineArgument(method, path) = args.request;
     let part =
         InstanceName::from_host(&to).map(|name| name.service).or_else(|| Some(ServiceName::from_host_in(&to)?.0));
     let service = part.or_else(|| ServiceName::from_host(&to));
     let host = service.is_some().then(|| to.clone());
-    let local = ServiceName::from_cluster_host(&to, None).filter(|_| service.is_none());
-    let (local, service) = (args.local || local.is_some(), service.or(local));
-    let (from, to) = (asker.namespace.qualify(&args.from)?, service.map_or_else(|| asker.namespace.qualify(&to), Ok)?);
+    let local_service = ServiceName::from_cluster_host(&to, None).filter(|_| service.is_none());
+    let local = args.local || local_service.is_some();
+    let service = service.or(local_service);
+    let from = asker.namespace.qualify(&args.from)?;
+    let to = service.map_or_else(|| asker.namespace.qualify(&to), Ok)?;
     let request = ExplainRequest {
         from,
         to,
@@ -96,7 +99,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         entry: None,
     };
     let answer = asker.client.post("/v1/explain", &request).await?;
-    let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
+    let works = answer["works"] == true;
+    let is_known = !answer["remedy"].is_null();
     asker.print(answer, text)?;
     let verb = if is_known { "does not reach" } else { "may or may not reach" };
     let called = request.host.unwrap_or_else(|| request.to.to_string());

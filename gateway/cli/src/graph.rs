@@ -61,7 +61,9 @@ fn write_list(callers: &CallGraph<'_>, out: &mut String) -> std::fmt::Result {
     for ([caller, cluster], called) in callers {
         writeln!(out, "{}", format!("{}  {}", printable(caller), cluster).trim_end())?;
         for ([service, cluster], sum) in called {
-            let (service, rate, errors) = (printable(service), sum.rate(), sum.errors());
+            let service = printable(service);
+            let rate = sum.rate();
+            let errors = sum.errors();
             writeln!(out, "  -> {service:name_width$}  {cluster:cluster_width$}  {rate:>6}/s  {errors:>7} errors")?;
         }
     }

@@ -16,7 +16,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
 
 /// Lays out the help of the top-level command. Names in [`GROUPS`] that this build lacks are skipped.
 pub(crate) fn with_groups(command: Command) -> Command {
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or_default();
     let line = |name: &&str| {
         let about = command.find_subcommand(name)?.get_about()?;

@@ -108,7 +108,8 @@ fn registry_line(registry: &RegistryState) -> String {
     };
     let leader =
         registry.leader.as_ref().map_or_else(|| "no leader known".to_owned(), |m| format!("led by {}", member(m)));
-    let (voters, learners) = (registry.voters.len(), registry.learners.len());
+    let voters = registry.voters.len();
+    let learners = registry.learners.len();
     let RegistryState { term, applied, last_log, .. } = registry;
     format!(
         "{role}; {leader}, term {term}; voters {voters}, learners {learners}; applied {applied} of {last_log} entries"
@@ -149,7 +150,8 @@ fn addresses_line(vips: &Vips) -> String {
     match &vips.first_unbound {
         None => format!("{} virtual, all served", vips.bound),
         Some(UnboundVip { address, reason }) => {
-            let (bound, unbound) = (vips.bound, vips.unbound);
+            let bound = vips.bound;
+            let unbound = vips.unbound;
             format!("{bound} virtual, {unbound} more cannot be listened on: {address}: {reason}")
         }
     }

@@ -67,7 +67,8 @@ impl Table {
 
 /// Wraps a cell into lines of at most `width` characters.
 fn broken(cell: &str, width: usize) -> Vec<String> {
-    let (mut rest, mut pieces) = (cell.chars().collect::<Vec<char>>(), Vec::new());
+    let mut rest = cell.chars().collect::<Vec<char>>();
+    let mut pieces = Vec::new();
     while rest.len() > width {
         let end = rest[..width].iter().rposition(|c| BREAKS.contains(c)).map_or(width, |at| at + 1);
         let tail = rest.split_off(end);

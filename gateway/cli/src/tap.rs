@@ -105,7 +105,10 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         headers: args.headers.iter().map(ToString::to_string).collect(),
     };
     let mut stopped = std::pin::pin!(tokio::signal::ctrl_c());
-    let (ends, mut shown, mut seen, mut is_over) = (Instant::now() + args.lasts, 0, 0, false);
+    let ends = Instant::now() + args.lasts;
+    let mut shown = 0;
+    let mut seen = 0;
+    let mut is_over = false;
     let mut has_warned = false;
     let last = loop {
         let answer = asker.client.post("/v1/tap", &request).await?;

@@ -78,7 +78,8 @@ fn table(service: Option<&ServiceName>, traffic: &TrafficReport) -> String {
     sums.sort_by(|(_, one), (_, other)| other.per_second.total_cmp(&one.per_second));
     let mut table = Table::new(&["CALLER", "SERVICE", "CLUSTER", "CALLS/S", "ERRORS", "P50", "P99"]);
     for (names, sum) in &sums {
-        let [rate, errors] = [sum.rate(), sum.errors()];
+        let rate = sum.rate();
+        let errors = sum.errors();
         let [median, high] =
             [0.5, 0.99].map(|share| sum.durations.quantile(share).map(milliseconds).unwrap_or_default());
         table.row(names.iter().map(|name| (*name).to_owned()).chain([rate, errors, median, high]));
@@ -123,7 +124,8 @@ mod tests {
     #[test]
     fn a_line_fits_a_narrow_terminal_and_sums_what_looks_the_same() {
         let mut durations = vec![0; 16];
-        (durations[3], durations[11]) = (90, 10);
+        durations[3] = 90;
+        durations[11] = 10;
         let calls = Calls {
             source: Some("shop/productpage".to_owned()),
             service: Some("shop/reviews".to_owned()),

@@ -222,7 +222,8 @@ impl RotationDriver<'_> {
             let ca: Ca = read(answer.clone())?;
             let stands = ca.rotation.as_ref().map(|rotation| (rotation.phase, rotation.waits_for().count()));
             if stands != standing {
-                (standing, since) = (stands, Instant::now());
+                standing = stands;
+                since = Instant::now();
             }
             if let Some(rotation) = &ca.rotation {
                 self.report_progress(rotation);
@@ -338,7 +339,8 @@ mod tests {
 
     fn standing(west: (bool, &str)) -> Ca {
         let cluster = |name: &str, done: bool, reach: &str| json!({ "name": name, "reach": reach, "done": done, "unsigned": false, "gateways": [] });
-        let (old, new) = ("11".repeat(32), "22".repeat(32));
+        let old = "11".repeat(32);
+        let new = "22".repeat(32);
         let root = |key: &str| json!({ "key": key, "subject": "", "not_after": UnixMillis(0), "signs": true, "custody": "sealed", "keepers": [] });
         let clusters = [cluster("us-east", true, "up"), cluster("us-west", west.0, west.1)];
         let rotation = json!({ "root": new, "phase": "distribute", "started_at": 0, "clusters": clusters });
@@ -348,7 +350,8 @@ mod tests {
 
     #[test]
     fn missing_clusters_are_waited_for_and_then_block_or_are_fenced() {
-        let (root, west) = (Digest([0x22; 32]), vec!["us-west".parse().expect("valid")]);
+        let root = Digest([0x22; 32]);
+        let west = vec!["us-west".parse().expect("valid")];
         let next = |ca: &Ca, fence: &[ClusterName], waited| super::next_action(ca, &root, fence, waited, PATIENCE);
         assert_eq!(next(&standing((true, "up")), &[], Duration::ZERO), RotateAction::Advance);
         for reach in ["up", "down"] {

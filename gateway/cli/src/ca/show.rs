@@ -86,7 +86,8 @@ pub(super) fn progress(rotation: &Rotation) -> String {
             ]);
         }
     }
-    let (root, since) = (short(&rotation.root), time::moment(rotation.started_at));
+    let root = short(&rotation.root);
+    let since = time::moment(rotation.started_at);
     format!(
         "rotation to {root} since {since}, phase {}; go on with `isthmus ca rotate`\n\n{table}",
         phase_name(rotation.phase)

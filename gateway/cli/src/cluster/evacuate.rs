@@ -74,7 +74,8 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
     let before = ErrorRates::read(asker, &plan).await?;
     notify(format_args!("before: {}", before.summary(cluster)));
-    let (mut percent, mut changed_at) = (plan.evacuated_percent, Instant::now());
+    let mut percent = plan.evacuated_percent;
+    let mut changed_at = Instant::now();
     while percent != args.percent {
         percent = args.percent.clamp(percent.saturating_sub(args.step), percent + args.step);
         ask(asker, cluster, &MembershipChange::Evacuate { percent }).await?;
@@ -124,7 +125,8 @@ async fn describe_remaining_calls(asker: &Asker, plan: &EvacuationPlan, changed_
 fn remaining_calls_table(report: &TrafficReport, plan: &EvacuationPlan) -> Option<String> {
     let exports: BTreeMap<_, _> =
         plan.services.iter().map(|one| (one.service.to_string(), one.ready_elsewhere > 0)).collect();
-    let (mut all, mut rows) = (Sum::default(), BTreeMap::<_, Sum>::new());
+    let mut all = Sum::default();
+    let mut rows = BTreeMap::<_, Sum>::new();
     for calls in report
         .calls
         .iter()
@@ -181,7 +183,8 @@ async fn watch_errors(
 
 /// Lists the services that need attention, and counts the others.
 fn describe_plan(plan: &EvacuationPlan, percent: u8) -> String {
-    let (mut table, mut noted) = (Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]), 0);
+    let mut table = Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]);
+    let mut noted = 0;
     for one @ EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
         let effect = match one.overload_factor(percent) {
             Some(load) => format!("too few instances: each gets {load:.1} times its calls"),
@@ -191,7 +194,8 @@ fn describe_plan(plan: &EvacuationPlan, percent: u8) -> String {
         table.row([service.to_string(), ready.to_string(), ready_elsewhere.to_string(), effect]);
         noted += 1;
     }
-    let (cluster, all) = (&plan.cluster, plan.services.len());
+    let cluster = &plan.cluster;
+    let all = plan.services.len();
     let table = if noted > 0 { format!("\n{table}\n") } else { String::new() };
     format!(
         "{} of the {all} services that {cluster} exports have enough instances elsewhere.\n\
@@ -243,8 +247,8 @@ impl ErrorRates {
     fn describe_error_increase(&self, before: &Self, allowed: f64) -> Option<String> {
         self.services.iter().find_map(|(service, [_, elsewhere])| {
             let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);
-            let (calls, failed) =
-                (elsewhere.per_second * REPORT_WINDOW_SECS, elsewhere.failed_per_second * REPORT_WINDOW_SECS);
+            let calls = elsewhere.per_second * REPORT_WINDOW_SECS;
+            let failed = elsewhere.failed_per_second * REPORT_WINDOW_SECS;
             let by_chance = 3.0 * (calls * usual * (1.0 - usual)).max(0.0).sqrt();
             let has_risen = failed > ROLLBACK_FAILURES_MIN.max(calls * (usual + allowed) + by_chance);
             has_risen.then(|| {

@@ -68,7 +68,8 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let mut by_caller: BTreeMap<_, Vec<_>> = BTreeMap::new();
     examples.calls.iter().for_each(|call| by_caller.entry(&call.from).or_default().push(call));
     let trying = by_caller.values().map(|calls| test_workload_calls(asker, args, calls, &examples));
-    let (mut parts, mut report) = (stream::iter(trying).buffered(CONCURRENT_CALLERS_MAX), FailoverReport::default());
+    let mut parts = stream::iter(trying).buffered(CONCURRENT_CALLERS_MAX);
+    let mut report = FailoverReport::default();
     while let Some(part) = parts.next().await.transpose()? {
         report.trials.extend(part.trials);
         report.not_tried.extend(part.not_tried);
@@ -93,7 +94,8 @@ async fn test_workload_calls(
     calls: &[&ExplainRequest],
     examples: &CallExamples,
 ) -> Result<FailoverReport, CliError> {
-    let (mut report, mut planned) = (FailoverReport::default(), BTreeMap::new());
+    let mut report = FailoverReport::default();
+    let mut planned = BTreeMap::new();
     for &call in calls {
         let Some(today) = explain_call(asker, call, &mut report).await? else { continue };
         // Skip a call whose dry run is refused even with all clusters up: it lacks a token or header, or is denied on
@@ -180,7 +182,8 @@ fn failed_step(explanation: &Explanation) -> Option<&Step> {
 fn describe_call(
     ExplainRequest { from, to, port, method, path, local, cluster, entry, .. }: &ExplainRequest,
 ) -> String {
-    let (cluster, port) = (cluster.as_ref().map_or("", ClusterName::as_str), port.unwrap_or_default());
+    let cluster = cluster.as_ref().map_or("", ClusterName::as_str);
+    let port = port.unwrap_or_default();
     let name = match entry {
         Some(EntryPoint::Ingress { subset: Some(subset), .. }) => &format!(", subset {subset}"),
         _ if *local => ", local name",

@@ -28,11 +28,13 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let SignedFile { federation, root, entries, .. } = read::<Signed>(&args.file)?;
     let own: CaRequests = typed(asker.client.get("/v1/ca/requests").await?)?;
     if federation != own.federation || root != own.root {
-        let (ours, why) = (&own.federation, "signed for another federation or by another root");
+        let ours = &own.federation;
+        let why = "signed for another federation or by another root";
         let message = format!("{why}: for {federation} by {root}; this gateway's is {ours}, {}", own.root);
         return Err(failed(&args.file, message));
     }
-    let (mut taken, mut refused) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut refused = 0;
     // Each entry is posted separately, so that a bad one does not block other gateways' certificates.
     for signed in &entries {
         match asker.client.post("/v1/ca/certificates", signed).await {

@@ -54,7 +54,8 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         return Err(refused(format!("it is for {}, which the root was not made for", requests.federation)));
     }
     if root.digest() != requests.root {
-        let (asked, own) = (requests.root, root.digest());
+        let asked = requests.root;
+        let own = root.digest();
         return Err(refused(format!("it asks another root: {asked}, and this is {own}")));
     }
     notify(summary(&root, &requests));
@@ -86,7 +87,8 @@ fn summary(root: &RootAuthority, requests: &RequestsFile) -> String {
         duration::format(INTERMEDIATE_LIFETIME)
     );
     for GatewayRequests { cluster, gateway, requests } in &requests.entries {
-        let (own, authority) = (requests.gateway_key, requests.authority_key);
+        let own = requests.gateway_key;
+        let authority = requests.authority_key;
         // Writing to a string cannot fail.
         let _ = write!(text, "\n{cluster}/{gateway}\n  gateway key  {own}\n  cluster key  {authority}\n");
     }

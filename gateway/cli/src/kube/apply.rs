@@ -161,7 +161,8 @@ impl Applier {
     async fn write(&mut self, object: Value) -> Result<(ObjectRef, Option<Value>, Value), CliError> {
         let object = read(object)?;
         let reference = object_ref(&object);
-        let (api, name) = (self.api_for(&reference).await?, &reference.name);
+        let api = self.api_for(&reference).await?;
+        let name = &reference.name;
         let to_error = |error| failed(format_args!("cannot apply {} {name}", reference.kind), &error);
         let before = api.get_opt(name).await.map_err(to_error)?;
         let applied =
@@ -233,7 +234,9 @@ fn release(text: &str) -> Option<Vec<u32>> {
 /// which the API server drops, changes the resource version.
 fn content(mut object: DynamicObject) -> Value {
     let metadata = &mut object.metadata;
-    (metadata.resource_version, metadata.managed_fields, metadata.generation) = (None, None, None);
+    metadata.resource_version = None;
+    metadata.managed_fields = None;
+    metadata.generation = None;
     let mut content = json!(object);
     content["status"].take();
     content

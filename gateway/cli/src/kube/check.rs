@@ -87,7 +87,8 @@ fn warning_finding(what: impl Into<String>, remedy: impl Into<String>) -> CheckF
 }
 
 pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
-    let (mut foreign, mut platform) = (BTreeMap::new(), None);
+    let mut foreign = BTreeMap::new();
+    let mut platform = None;
     let findings = match &args.file {
         Some(path) => {
             let options = ReadOptions {

@@ -45,14 +45,17 @@ pub(super) async fn own_classes(client: &Client) -> Vec<Value> {
 /// Lists the objects of each kind, without the Gateways and ListenerSets of other software. Skips kinds that the
 /// cluster lacks, or that the user may not list.
 pub(super) async fn objects(client: &Client) -> Vec<(&'static str, ApiResource, Vec<DynamicObject>)> {
-    let (mut found, classes, mut gateways) = (Vec::new(), own_classes(client).await, Vec::new());
+    let mut found = Vec::new();
+    let classes = own_classes(client).await;
+    let mut gateways = Vec::new();
     for (group, kind) in KINDS {
         let Ok(group) = discovery::group(client, group).await else { continue };
         let Some((resource, _)) = group.recommended_kind(kind) else { continue };
         let all = Api::<DynamicObject>::all_with(client.clone(), &resource).list(&ListParams::default()).await;
         let mut all = all.map(|list| list.items).unwrap_or_default();
         all.retain(|object| {
-            let (spec, namespace) = (&object.data["spec"], json!(object.namespace()));
+            let spec = &object.data["spec"];
+            let namespace = json!(object.namespace());
             match (spec.get("gatewayClassName"), spec.get("parentRef")) {
                 (Some(class), _) => {
                     classes.contains(class).then(|| gateways.push((namespace, json!(object.name_any())))).is_some()
@@ -90,7 +93,8 @@ fn withdrawn(kind: &str, object: &Value) -> Option<Value> {
     let status = object["status"].as_object()?;
     if kind == "ListenerSet" || object["spec"]["gatewayClassName"].is_string() {
         // The Gateway API's own state for a Gateway without a controller.
-        let (now, message) = (Time(Timestamp::now()), "Isthmus was uninstalled");
+        let now = Time(Timestamp::now());
+        let message = "Isthmus was uninstalled";
         let pending = |kind| json!({ "type": kind, "status": "Unknown", "reason": "Pending", "message": message, "lastTransitionTime": now });
         return Some(
             json!({ "addresses": null, "listeners": null, "conditions": (["Accepted", "Programmed"].map(pending)) }),
@@ -113,7 +117,8 @@ mod tests {
 
     #[test]
     fn the_entries_of_other_controllers_stay() {
-        let (own, other) = (json!({ "controllerName": CONTROLLER }), json!({ "controllerName": "istio.io/gateway" }));
+        let own = json!({ "controllerName": CONTROLLER });
+        let other = json!({ "controllerName": "istio.io/gateway" });
         let route = json!({ "status": { "parents": [own, other] } });
         assert_eq!(withdrawn("HTTPRoute", &route), Some(json!({ "parents": [other] })));
         assert_eq!(withdrawn("HTTPRoute", &json!({ "status": { "parents": [other] } })), None);

@@ -60,7 +60,8 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<AdminCo
     }
     let mut attempts = JoinSet::new();
     for (turn, pod) in (0..).zip(&ready) {
-        let (pods, name) = (pods.clone(), pod.name_any());
+        let pods = pods.clone();
+        let name = pod.name_any();
         attempts.spawn(async move {
             sleep(HEDGE_DELAY * turn).await;
             connect(&pods, &name).await.map(|connection| (turn as usize, connection))

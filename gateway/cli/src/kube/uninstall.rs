@@ -187,7 +187,8 @@ async fn end_gateways(client: &Client) -> Result<(), CliError> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
     sets.delete_opt(progress::GATEWAYS, &DeleteParams::default()).await.map_err(to_error)?;
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
-    let (gateways, deadline) = (ListParams::default().labels(GATEWAY_PODS), Instant::now() + END_WITHIN);
+    let gateways = ListParams::default().labels(GATEWAY_PODS);
+    let deadline = Instant::now() + END_WITHIN;
     loop {
         let running = pods.list_metadata(&gateways).await.map_err(to_error)?.items;
         if running.is_empty() {
@@ -249,7 +250,8 @@ async fn purge(client: &Client) -> Result<(), CliError> {
             notify(format_args!("kept CustomResourceDefinition {name}, which other software created"));
             continue;
         }
-        let (names, mut versions) = (&definition.spec.names, definition.spec.versions.iter());
+        let names = &definition.spec.names;
+        let mut versions = definition.spec.versions.iter();
         let version = versions.find(|version| version.served).map_or("v1beta1", |version| &version.name);
         let gvk = GroupVersionKind::gvk(&definition.spec.group, version, &names.kind);
         let resource = ApiResource::from_gvk_with_plural(&gvk, &names.plural);

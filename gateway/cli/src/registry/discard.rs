@@ -33,7 +33,9 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let data = DataDir::open(&config.data_dir).map_err(|error| failed(&error))?;
     let name = config.gateway_name(config.listen.east_west);
     let discarded = member::discard(&name, &data).map_err(|error| failed(&error))?;
-    let (directory, file, cluster) = (config.data_dir.display(), args.config.display(), &config.cluster);
+    let directory = config.data_dir.display();
+    let file = args.config.display();
+    let cluster = &config.cluster;
     match (output, discarded) {
         (Output::Json, _) => {
             let joins_again = discarded == Discarded::Membership;

@@ -62,7 +62,8 @@ fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output:
     let others = others(&survey.registry, *node);
     match output {
         Output::Json => {
-            let ((term, index), committed) = (survey.last, survey.committed);
+            let (term, index) = survey.last;
+            let committed = survey.committed;
             let answer = json!({
                 "node": node, "voters": voters, "last_term": term, "last_log": index, "committed": committed,
                 "revision": survey.registry.revision(), "others": others,
@@ -86,7 +87,8 @@ fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output:
 }
 
 fn recovered(args: &Args, name: &GatewayName, restored: &Restored, output: Output) -> Result<(), CliError> {
-    let (others, config) = (others(&restored.registry, restored.node), args.config.display());
+    let others = others(&restored.registry, restored.node);
+    let config = args.config.display();
     match output {
         Output::Json => {
             let answer = json!({ "node": restored.node, "others": others });

@@ -185,7 +185,9 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     );
     let upstreams = resolver.upstreams(address);
 
-    let (founds, joins, is_redirected) = (token.is_none(), token.is_some(), redirection::has_nftables());
+    let founds = token.is_none();
+    let joins = token.is_some();
+    let is_redirected = redirection::has_nftables();
     let mut gateway = GatewaySetup {
         joins,
         federation,

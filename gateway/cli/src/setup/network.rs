@@ -86,7 +86,8 @@ impl MachineNetwork {
             return Some(format!("{what} {address} is in {range}"));
         }
         self.routes.iter().find_map(|route| {
-            let (to, device) = (parse_network(&route.dst).ok()?, route.dev.as_deref()?);
+            let to = parse_network(&route.dst).ok()?;
+            let device = route.dev.as_deref()?;
             // A route that sends exactly the VIP range to a gateway, on this machine or another, is not a conflict.
             let is_ours =
                 to == range && route.gateway.map_or(device == "lo", |next| is_chosen || self.gateways.contains(&next));

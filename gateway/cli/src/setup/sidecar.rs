@@ -70,7 +70,9 @@ fn render_config(
     addresses: MachineAddresses,
     sources: &[IpNet],
 ) -> String {
-    let (name, title, MachineAddresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
+    let name = &workload.service_account;
+    let title = title(workload);
+    let MachineAddresses { own, vip_range } = addresses;
     let config = existing_config.unwrap_or_else(|| {
         format!(
             "{MARK}{title}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
@@ -109,7 +111,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         );
         return Err(CliError::Failed(text));
     }
-    let (file, token_file) = (directory.join(format!("{name}.yaml")), directory.join(format!("{name}.token")));
+    let file = directory.join(format!("{name}.yaml"));
+    let token_file = directory.join(format!("{name}.token"));
     if fs::read_to_string(&file).is_ok_and(|text| !is_marked(&file) || !text.contains(&title(&workload))) {
         let text = format!("{} is for another workload, or not from `isthmus setup`: remove it first", file.display());
         return Err(CliError::Failed(text));
@@ -126,7 +129,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
             addresses.own
         )));
     }
-    let (mut plan, address) = (plan_setup(&args, &workload, &file, addresses)?, addresses.own);
+    let mut plan = plan_setup(&args, &workload, &file, addresses)?;
+    let address = addresses.own;
     let token = match token {
         Some(token) => token,
         None if args.common.dry_run => return execute_or_print(&plan, true).and_then(|_| show_start(&unit(name))),
@@ -163,10 +167,12 @@ fn plan_setup(
     file: &Path,
     addresses: MachineAddresses,
 ) -> Result<SetupPlan, CliError> {
-    let (mut plan, rules) = (SetupPlan::default(), redirection::SIDECAR_UNIT);
+    let mut plan = SetupPlan::default();
+    let rules = redirection::SIDECAR_UNIT;
     let redirect = format!("{} redirect", SIDECAR.plan_installation(&mut plan)?.display());
     plan.write(file, render_config(fs::read_to_string(file).ok(), workload, addresses, &args.outbound_sources));
-    let (range, ports) = (addresses.vip_range, args.port.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
+    let range = addresses.vip_range;
+    let ports = args.port.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
     let arguments =
         format!("--to {range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER} --config {}", file.display());
     redirection::plan_unit(&mut plan, rules, &redirect, &arguments);

@@ -43,7 +43,8 @@ fn plan_undo(directory: &Path, units: &Path, removes_data: bool) -> SetupPlan {
     let mut plan = SetupPlan::default();
     // Restore DNS first, because no gateway answers after the next steps.
     resolver::plan_dns_restore(&mut plan);
-    let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
+    let sidecars = directory.join(SIDECARS);
+    let config = directory.join(gateway::CONFIG);
     let names = marked(&sidecars).filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned()));
     let mut names: Vec<String> = names.collect();
     names.sort();
@@ -100,7 +101,8 @@ mod tests {
     #[test]
     fn only_what_setup_wrote_is_removed() {
         let root = tempfile::tempdir().expect("a directory");
-        let (directory, units) = (root.path().join("isthmus"), root.path().join("units"));
+        let directory = root.path().join("isthmus");
+        let units = root.path().join("units");
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().expect("it has one")).expect("made");

@@ -4,7 +4,8 @@ use super::*;
 
 #[test]
 fn status_shows_the_roots_and_who_is_missing() {
-    let (old, new) = ("11".repeat(32), "22".repeat(32));
+    let old = "11".repeat(32);
+    let new = "22".repeat(32);
     let keepers = json!([{ "node": 1, "cluster": "us-east", "gateway": "gw-1" }]);
     let root = |key: &str, signs: bool| {
         let subject = "O=acme.mesh, CN=acme.mesh root";

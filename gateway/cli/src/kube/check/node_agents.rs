@@ -19,7 +19,8 @@ impl Installation {
     pub(super) async fn check_node_agents(&self) -> Option<CheckFinding> {
         if let Some(agents) = self.agent_daemon_set().await.ok()? {
             let status = agents.status.unwrap_or_default();
-            let (ready, all) = (status.number_ready, status.desired_number_scheduled);
+            let ready = status.number_ready;
+            let all = status.desired_number_scheduled;
             let what = format!("{ready} of {all} node agents run; new pods with a sidecar wait on the other nodes");
             let remedy = format!("kubectl --context {} -n {NODE_AGENT} describe daemonsets,pods", self.context);
             return (ready < all || all == 0).then(|| error_finding(what, remedy));

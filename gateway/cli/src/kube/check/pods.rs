@@ -36,7 +36,8 @@ impl Installation {
     /// Finds pods with an outdated sidecar, or with another mesh's sidecar too.
     async fn check_sidecars(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
         let pods: Api<Pod> = Api::all(self.client.clone());
-        let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
+        let mut outdated: BTreeMap<String, usize> = BTreeMap::new();
+        let mut doubled: BTreeMap<String, usize> = BTreeMap::new();
         each_object(&pods, running().labels(SIDECAR_LABEL), |pod| {
             let mut containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
             let is_same = |container: &Container| {
@@ -77,7 +78,8 @@ impl Installation {
                 clients.entry(call.workload).or_default().extend(call.clients);
             }
         }
-        let (mut findings, mut names) = (Vec::new(), BTreeMap::new());
+        let mut findings = Vec::new();
+        let mut names = BTreeMap::new();
         for (workload, clients) in clients {
             let mut named: Vec<String> = Vec::new();
             for client in clients.iter().take(CLIENTS_NAMED_MAX) {
@@ -108,7 +110,8 @@ impl Installation {
 
     /// Finds namespaces that are labelled for injection but have pods without a sidecar, or forbid the redirection.
     async fn check_injection(&self) -> Result<Vec<CheckFinding>, kube::Error> {
-        let (mut findings, has_agents) = (Vec::new(), matches!(self.agent_daemon_set().await, Ok(Some(_))));
+        let mut findings = Vec::new();
+        let has_agents = matches!(self.agent_daemon_set().await, Ok(Some(_)));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
             // Check the Pod Security label too, because the dry run needs permission to create pods.
@@ -138,7 +141,8 @@ impl Installation {
         let minds_istio = webhooks.unwrap_or_default().iter().any(|webhook| webhook.name == ISTIO_WEBHOOK);
         let istio = format!("{ISTIO_LABEL}=enabled,!{INJECT_LABEL}");
         let selectors = [Some(format!("{INJECT_LABEL}=enabled")), minds_istio.then_some(istio)];
-        let (namespaces, mut found) = (Api::<Namespace>::all(self.client.clone()), Vec::new());
+        let namespaces = Api::<Namespace>::all(self.client.clone());
+        let mut found = Vec::new();
         for selector in selectors.iter().flatten() {
             found.extend(namespaces.list_metadata(&ListParams::default().labels(selector)).await?.items);
         }

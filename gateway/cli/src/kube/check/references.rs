@@ -45,8 +45,15 @@ async fn look_up(client: &Client, target: &ObjectIdentity) -> Result<Result<Opti
     let found = match get(client, target).await {
         // Routes may lead to services that only other clusters have.
         Ok(None) if target.group.is_empty() && target.kind == "Service" => {
-            let (group, kind) = ("multicluster.x-k8s.io".to_owned(), "ServiceImport".to_owned());
-            get(client, &ObjectIdentity { group, kind, ..target.clone() }).await
+            get(
+                client,
+                &ObjectIdentity {
+                    group: "multicluster.x-k8s.io".to_owned(),
+                    kind: "ServiceImport".to_owned(),
+                    ..target.clone()
+                },
+            )
+            .await
         }
         found => found,
     };

@@ -15,7 +15,8 @@ pub(super) async fn check_gateways(client: &Client, context: &str) -> Vec<CheckF
     let mut findings = Vec::new();
     for pod in pods.map(|pods| pods.items).unwrap_or_default() {
         let Some(why) = stranded_reason(client, &pod).await else { continue };
-        let (name, kubectl) = (pod.name_any(), format!("kubectl --context {context} -n {NAMESPACE}"));
+        let name = pod.name_any();
+        let kubectl = format!("kubectl --context {context} -n {NAMESPACE}");
         findings.push(error_finding(
             format!("gateway {name} {why}. If that node is gone for good, and another gateway here has a quorum, replace it:"),
             format!("{kubectl} delete pvc/data-{name} pod/{name} --force --wait=false"),

@@ -186,7 +186,8 @@ async fn list(
         object.metadata.managed_fields = None;
         let mut object = json!(object);
         // The items of built-in kinds do not say what they are.
-        (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(resource.kind));
+        object["apiVersion"] = json!(resource.api_version);
+        object["kind"] = json!(resource.kind);
         see(object);
     });
     listed.await.map_err(|error| failed(format_args!("cannot list {}", resource.plural), &error))

@@ -35,8 +35,11 @@ impl MeshConfigTranslation {
         let mut config = installed.unwrap_or(&new).clone();
         let invalid = |reason| CliError::Failed(format!("the configuration of the gateways is invalid: {reason}"));
         parse(&config).map_err(invalid)?;
-        let (mut settings, mut remarks) = (Vec::new(), Vec::new());
-        let (mut domains, mut providers, mut log) = (Vec::new(), Vec::new(), Value::Null);
+        let mut settings = Vec::new();
+        let mut remarks = Vec::new();
+        let mut domains = Vec::new();
+        let mut providers = Vec::new();
+        let mut log = Value::Null;
         for (field, value) in fields(mesh) {
             match field.as_str() {
                 "trustDomain" => domains.push(value),

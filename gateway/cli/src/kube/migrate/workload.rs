@@ -39,7 +39,8 @@ pub(super) enum DataPlaneKind {
 
 impl DataPlaneKind {
     fn of(pod: &Value) -> Self {
-        let (labels, annotations) = (&pod["metadata"]["labels"], &pod["metadata"]["annotations"]);
+        let labels = &pod["metadata"]["labels"];
+        let annotations = &pod["metadata"]["annotations"];
         let is_proxy = |one: &Value| ["router", "waypoint", "ztunnel"].iter().any(|role| one["args"][1] == *role);
         let is_part = labels["app"] == "istiod" || linkerd::is_part(pod);
         match other_mesh(&pod["spec"]) {
@@ -72,12 +73,14 @@ pub(super) struct MigrationWorkload {
 impl MigrationWorkload {
     /// Returns the kind and name of a pod's workload.
     pub(super) fn name(pod: &Value) -> String {
-        let (metadata, text) = (&pod["metadata"], |value: &Value| value.as_str().unwrap_or_default().to_owned());
+        let metadata = &pod["metadata"];
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
         let Some(owner) = owners.find(|owner| owner["controller"] == true) else {
             return format!("Pod {}", text(&metadata["name"]));
         };
-        let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+        let kind = text(&owner["kind"]);
+        let name = text(&owner["name"]);
         match name.strip_suffix(&format!("-{}", text(&metadata["labels"]["pod-template-hash"]))) {
             Some(name) if kind == "ReplicaSet" => format!("Deployment {name}"),
             _ => format!("{kind} {name}"),
@@ -137,7 +140,9 @@ pub(super) fn own_sidecar_config(pod: &Value) -> Option<Value> {
 
 /// Returns what changes for a pod of another mesh.
 fn changes(pod: &Value) -> Vec<Remark> {
-    let (metadata, mut spec, mut remarks) = (&pod["metadata"], pod["spec"].clone(), Vec::new());
+    let metadata = &pod["metadata"];
+    let mut spec = pod["spec"].clone();
+    let mut remarks = Vec::new();
     for list in ["containers", "initContainers"] {
         if let Some(containers) = spec.get_mut(list).and_then(Value::as_array_mut) {
             containers.retain(|container| !is_sidecar(container));
