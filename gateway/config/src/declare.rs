@@ -51,7 +51,8 @@ impl Serialize for Declare {
 /// Returns a credential's entry in `declare.credentials`.
 #[must_use]
 pub fn credential_to_json(Credential { cluster, fingerprint, role, terms }: &Credential) -> Value {
-    let (administrator, silence) = (terms.administrator, duration::format(Duration::from_secs(terms.silence_secs)));
+    let administrator = terms.administrator;
+    let silence = duration::format(Duration::from_secs(terms.silence_secs));
     json!({ "cluster": cluster, "fingerprint": fingerprint, "role": role, "administrator": administrator, "silence": silence })
 }
 
@@ -64,7 +65,9 @@ pub fn parse_silence_timeout(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<Declare> {
-    let (line, has_credentials, has_rules) = (section.line(), section.has("credentials"), section.has("export_rules"));
+    let line = section.line();
+    let has_credentials = section.has("credentials");
+    let has_rules = section.has("export_rules");
     let credentials: Vec<_> =
         section.sections("credentials", NODES_MAX, read_credential).into_iter().flatten().collect();
     let ids: BTreeSet<_> = credentials.iter().map(|credential| &credential.fingerprint.id).collect();
@@ -96,7 +99,8 @@ fn read_clusters(section: &mut ConfigSection<'_>, name: &'static str) -> Option<
 }
 
 fn read_credential(section: &mut ConfigSection<'_>) -> Option<Credential> {
-    let (cluster, fingerprint) = (section.required("cluster", str::parse), section.required("fingerprint", str::parse));
+    let cluster = section.required("cluster", str::parse);
+    let fingerprint = section.required("fingerprint", str::parse);
     let role = section.value("role", str::parse).unwrap_or(ClusterRole::Guest);
     let administrator = section.value("administrator", boolean).unwrap_or(false);
     let silence_secs = section.value("silence", parse_silence_timeout).unwrap_or(SILENCE_DEFAULT).as_secs();

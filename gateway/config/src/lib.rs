@@ -451,8 +451,10 @@ impl GatewayConfig {
         let allow_loopback = is_loopback(self.listen.east_west.ip());
         let ingress = self.ingress.as_ref().map(|ingress| ingress.gateway.clone());
         let trust_domain = TrustDomain { cluster: self.cluster.clone(), federation: self.federation.clone() };
-        let (trust_domain, opaque_ports) = (Some(trust_domain), self.opaque_ports.clone());
-        let (locality, providers) = (Some(self.locality.clone()), self.providers.0.clone());
+        let trust_domain = Some(trust_domain);
+        let opaque_ports = self.opaque_ports.clone();
+        let locality = Some(self.locality.clone());
+        let providers = self.providers.0.clone();
         ReadOptions {
             is_federation_unknown: false,
             allow_loopback,

@@ -85,7 +85,8 @@ fn read_body_check(section: &mut ConfigSection<'_>) -> Option<BodyCheck> {
         _ => Err(format!("use 1 to {BODY_MAX}")),
     });
     let mut is_set = |name| section.scalar(name, boolean).is_some_and(|is_set| is_set.value);
-    let (allow_partial, as_bytes) = (is_set("allowPartialMessage"), is_set("packAsBytes"));
+    let allow_partial = is_set("allowPartialMessage");
+    let as_bytes = is_set("packAsBytes");
     Some(BodyCheck { max_len: max_len?, allow_partial, as_bytes })
 }
 

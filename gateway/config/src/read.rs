@@ -55,12 +55,14 @@ pub(super) fn parse_config(
 }
 
 fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfig> {
-    let (federation, cluster) = (top.required("federation", str::parse), top.required("cluster", str::parse));
+    let federation = top.required("federation", str::parse);
+    let cluster = top.required("cluster", str::parse);
     let gateway = top.scalar("gateway", str::parse).map(|name| name.value).or_else(|| "gw-1".parse().ok());
     let locality = top.required("locality", str::parse);
     let found = top.scalar("found", boolean).is_some_and(|found| found.value);
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
-    let (data_dir, source) = (top.required("data_dir", path), read_catalog_source(top, path));
+    let data_dir = top.required("data_dir", path);
+    let source = read_catalog_source(top, path);
     let objects = objects::read(top, base, source.as_ref());
     let listen = read_listen(top);
     // In Kubernetes, the listeners of Gateways are an ingress too.
@@ -80,12 +82,16 @@ fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfi
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
-    let (dns, providers) = (top.section("dns", |section| read_dns(section, listen.as_ref())), providers::read(top));
-    let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
-    let (tracing, prometheus) = (telemetry::read_tracing(top), telemetry::read_prometheus(top));
+    let dns = top.section("dns", |section| read_dns(section, listen.as_ref()));
+    let providers = providers::read(top);
+    let dashboard = top.scalar("dashboard", boolean);
+    let access_log = top.section("access_log", telemetry::read);
+    let tracing = telemetry::read_tracing(top);
+    let prometheus = telemetry::read_prometheus(top);
     let backup = top.optional_section("backup", |section| backup::read(section, base, data_dir.as_ref()));
     let ttl = top.value("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
-    let (raft, join) = (top.section("raft", timing::read_raft), top.section("join", timing::read_join));
+    let raft = top.section("raft", timing::read_raft);
+    let join = top.section("join", timing::read_join);
     let declare = top.optional_section("declare", declare::read);
     let drain = top.value("drain", within(Duration::ZERO, DRAIN_TIMEOUT_MAX));
     Some(GatewayConfig {
@@ -329,7 +335,8 @@ fn read_client_limits(section: &mut ConfigSection<'_>) -> ClientLimits {
 
 fn read_proxy_protocol(section: &mut ConfigSection<'_>, has_ingress: bool) -> ProxyProtocol {
     let mut listed = |listener| section.list(listener, NETWORKS_MAX, proxy).unwrap_or_default();
-    let (east_west, ingress) = (listed("east_west"), listed("ingress"));
+    let east_west = listed("east_west");
+    let ingress = listed("ingress");
     if let Some(first) = ingress.first().filter(|_| !has_ingress) {
         let problem = "`proxy_protocol.ingress`: there is no `ingress` that they could stand before";
         section.report(first.line, problem.to_owned());
@@ -394,7 +401,9 @@ fn read_ingress(section: &mut ConfigSection<'_>, base: &Path, listen: Option<&Li
         .map_or(IDLE_TIMEOUT_DEFAULT, |found| found.value);
     let tls13_only = section.scalar("tls13_only", str::parse::<bool>).is_some_and(|found| found.value);
     let health_path = section.scalar("health_path", read_health_path).map(|found| found.value);
-    let (gateway, https, http) = (gateway?, https?, http.map(|http| http.value));
+    let gateway = gateway?;
+    let https = https?;
+    let http = http.map(|http| http.value);
     Some(Ingress { gateway, https, http, certificates: certificates?, stream_idle_timeout, tls13_only, health_path })
 }
 

@@ -94,6 +94,7 @@ fn rate(text: &str) -> Result<NonZeroU64, String> {
     if (SNAPSHOT_RATE_MIN..=SNAPSHOT_RATE_MAX).contains(&found) {
         return Ok(found);
     }
-    let (min, max) = (size::format(SNAPSHOT_RATE_MIN), size::format(SNAPSHOT_RATE_MAX));
+    let min = size::format(SNAPSHOT_RATE_MIN);
+    let max = size::format(SNAPSHOT_RATE_MAX);
     Err(format!("{text} is out of bounds: from {min} to {max} a second is allowed"))
 }

@@ -79,7 +79,9 @@ struct ServerBlock<'a> {
 }
 
 fn parse_server_blocks(corefile: &str) -> Vec<ServerBlock<'_>> {
-    let (mut servers, mut server, mut depth) = (Vec::new(), ServerBlock::default(), 0_usize);
+    let mut servers = Vec::new();
+    let mut server = ServerBlock::default();
+    let mut depth = 0_usize;
     for line in corefile.lines() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if depth == 0 {

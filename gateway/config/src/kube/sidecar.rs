@@ -59,7 +59,8 @@ pub fn other_mesh(spec: &Value) -> Option<&'static str> {
 /// then Istio's label (`pkg/kube/inject/inject.go`, `injectRequired`).
 #[must_use]
 pub fn declines_sidecar(metadata: &Value) -> bool {
-    let (labels, annotations) = (&metadata["labels"], &metadata["annotations"]);
+    let labels = &metadata["labels"];
+    let annotations = &metadata["annotations"];
     let istio = labels[ISTIO_INJECT].as_str().or(annotations[ISTIO_INJECT].as_str());
     match labels[INJECT_LABEL].as_str() {
         Some("enabled") => false,
