@@ -62,7 +62,8 @@ impl KubeCluster {
     /// As for [`for_context`](Self::for_context).
     pub fn for_controller(read_timeout: Duration) -> anyhow::Result<Arc<Self>> {
         let (mut config, user) = files::load_config(None)?;
-        (config.read_timeout, config.default_retry) = (Some(read_timeout), false);
+        config.read_timeout = Some(read_timeout);
+        config.default_retry = false;
         Ok(Self::new((config, user)))
     }
 
@@ -101,7 +102,8 @@ impl KubeCluster {
     /// have expired in flight.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let (head, body) = request.into_parts();
-        let (body, used) = (body.collect_bytes().await?, self.session().await?);
+        let body = body.collect_bytes().await?;
+        let used = self.session().await?;
         let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
         let response = used.client.send(request()).await?;
         if response.status() != StatusCode::UNAUTHORIZED || !login::is_renewable(&self.config.auth_info) {

@@ -77,11 +77,13 @@ fn token_expiry(token: &str) -> Option<Timestamp> {
 /// Redeems the refresh token (RFC 6749 §6).
 async fn refresh_tokens(settings: &OidcConfig) -> anyhow::Result<OidcTokens> {
     let field = |name: &str| settings.get(name).with_context(|| format!("the kubeconfig has no `{name}`"));
-    let (token, client) = (field("refresh-token")?, field("client-id")?);
+    let token = field("refresh-token")?;
+    let client = field("client-id")?;
     let discovery = format!("{}/.well-known/openid-configuration", field("idp-issuer-url")?.trim_end_matches('/'));
     let Discovery { token_endpoint } = request_json(settings, Request::get(discovery).body(Vec::new())?).await?;
     let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-    let (client, secret) = (encode(client), encode(settings.get("client-secret").map_or("", String::as_str)));
+    let client = encode(client);
+    let secret = encode(settings.get("client-secret").map_or("", String::as_str));
     let grant = format!("grant_type=refresh_token&refresh_token={}", encode(token));
     let post = || Request::post(&token_endpoint).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     // Some providers want the client's credentials in the header, and others in the body (RFC 6749 §2.3.1).
@@ -98,7 +100,8 @@ async fn request_json<T: DeserializeOwned>(settings: &OidcConfig, request: Reque
     let (scheme, authority) =
         url.scheme().zip(url.authority()).with_context(|| format!("{url} is not an absolute URL"))?;
     let mut config = Config::new(format!("{scheme}://{authority}").parse::<Uri>()?);
-    (config.proxy_url, config.root_cert) = (proxy::from_environment(&url)?, ca_certificates(settings)?);
+    config.proxy_url = proxy::from_environment(&url)?;
+    config.root_cert = ca_certificates(settings)?;
     let client = transport::build_client(&config)?;
     let exchange = async {
         let response = client.send(request.map(Into::into)).await?;
@@ -126,7 +129,8 @@ fn save_tokens(file: &Path, old: &OidcConfig, new: &OidcTokens) -> anyhow::Resul
             text = replace_value(&text, key, old, new);
         }
     }
-    let (draft, metadata) = (file.with_added_extension(std::process::id().to_string()), file.metadata()?);
+    let draft = file.with_added_extension(std::process::id().to_string());
+    let metadata = file.metadata()?;
     let replace = || {
         let mut written = OpenOptions::new().write(true).create_new(true).mode(metadata.mode()).open(&draft)?;
         fchown(&written, Some(metadata.uid()), Some(metadata.gid()))?;

@@ -35,7 +35,8 @@ pub(crate) fn build_client(config: &Config) -> anyhow::Result<Client> {
     let tls = tls_config(config)?;
     let https = || HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http();
     // As in kubectl, the cluster's CA certificates also verify an HTTPS proxy.
-    let (first_hop, mut https) = (https().enable_http1().build(), https());
+    let first_hop = https().enable_http1().build();
+    let mut https = https();
     if let Some(name) = config.tls_server_name.clone() {
         let name = name.try_into().context("the kubeconfig's `tls-server-name` is not a valid host name")?;
         https = https.with_server_name_resolver(FixedServerNameResolver::new(name));
