@@ -73,7 +73,8 @@ pub(crate) fn build<'a>(
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
 ) -> (LocalCatalog, Vec<ReferenceError>) {
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
-    let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
+    let mut catalog = LocalCatalog::default();
+    let mut services = JoinedServices::default();
     objects.iter().for_each(|(key, object)| services.mark_changed(key, [None, Some(object)]));
     services.rebuild_changed_services(&mut catalog.services, &PodRecords::new(), &TrustedNamespaces::All, |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
@@ -107,10 +108,14 @@ pub(crate) fn add_rules<'a>(
 ) {
     let mut workloads = Workloads::new(pods, namespaces);
     workloads.gateways = gateways;
-    let (mut routes, mut grants) = (Vec::new(), ReferenceGrants { trusted, all: Vec::new() });
-    let (mut limits, mut processors) = (Vec::new(), Vec::new());
+    let mut routes = Vec::new();
+    let mut grants = ReferenceGrants { trusted, all: Vec::new() };
+    let mut limits = Vec::new();
+    let mut processors = Vec::new();
     let mut backend_tls = BackendTls::default();
-    let (mut outside, mut policies, mut destinations) = (Vec::new(), ClusterPolicies::default(), Vec::new());
+    let mut outside = Vec::new();
+    let mut policies = ClusterPolicies::default();
+    let mut destinations = Vec::new();
     for (key, object) in objects {
         match object {
             Object::HttpRoute(route) => {
@@ -203,7 +208,8 @@ pub(crate) fn resolve_routes<'a>(
     errors: &mut Vec<ReferenceError>,
 ) {
     conflicts::resolve_conflicts(catalog, trusted, errors);
-    let (mut limits, mut processors) = (Vec::new(), Vec::new());
+    let mut limits = Vec::new();
+    let mut processors = Vec::new();
     for (key, object) in objects {
         match object {
             Object::BackendTrafficPolicy(record) => limits.push((key, record)),

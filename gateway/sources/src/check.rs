@@ -82,7 +82,8 @@ pub struct Checked {
 /// # Errors
 /// When the directory cannot be read.
 pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
-    let (mut present, mut references) = (BTreeSet::new(), Vec::new());
+    let mut present = BTreeSet::new();
+    let mut references = Vec::new();
     let mut foreign: BTreeMap<String, usize> = BTreeMap::new();
     let mut read = |name: &str, path: &Path| match scan::read_file(path) {
         Ok((_, bytes)) => {
@@ -126,7 +127,8 @@ fn tool_file(path: &Path) -> Option<&'static str> {
 }
 
 fn target(manifest: &Value) -> Option<ObjectIdentity> {
-    let (version, metadata) = (manifest["apiVersion"].as_str()?, &manifest["metadata"]);
+    let version = manifest["apiVersion"].as_str()?;
+    let metadata = &manifest["metadata"];
     Some(ObjectIdentity {
         group: version.split_once('/').map(|(group, _)| group).unwrap_or_default().to_owned(),
         kind: manifest["kind"].as_str()?.to_owned(),
@@ -147,7 +149,9 @@ fn find_references(place: &str, from: &ObjectIdentity, manifest: &Value) -> Vec<
     let mut found = Vec::new();
     collect(&manifest["spec"], &mut |(group, kind), entry| {
         let text = |field: &str, default: &str| entry[field].as_str().unwrap_or(default).to_owned();
-        let (group, kind, name) = (text("group", group), text("kind", kind), text("name", ""));
+        let group = text("group", group);
+        let kind = text("kind", kind);
+        let name = text("name", "");
         let group = if group == "core" { String::new() } else { group };
         if !kind.is_empty() && !name.is_empty() {
             let to = ObjectIdentity { group, kind, namespace: text("namespace", &from.namespace), name };

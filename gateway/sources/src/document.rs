@@ -145,7 +145,9 @@ struct Chunk<'a> {
 
 fn split_documents(text: &str) -> Vec<Chunk<'_>> {
     let mut chunks = Vec::new();
-    let (mut start, mut start_line, mut offset) = (0, 1, 0);
+    let mut start = 0;
+    let mut start_line = 1;
+    let mut offset = 0;
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let next = offset + line.len();
         let cut = match document_marker(line) {
@@ -155,7 +157,8 @@ fn split_documents(text: &str) -> Vec<Chunk<'_>> {
         };
         if let Some((at, at_line)) = cut {
             chunks.push(Chunk { line: start_line, text: text.get(start..offset).unwrap_or_default() });
-            (start, start_line) = (at, at_line);
+            start = at;
+            start_line = at_line;
         }
         offset = next;
     }

@@ -52,7 +52,8 @@ pub fn read(text: &str) -> Result<Vec<Jwk>, KeysError> {
     if set.keys.len() > KEYS_MAX {
         return Err(KeysError::TooMany(set.keys.len()));
     }
-    let (mut keys, mut last) = (Vec::new(), "it is empty".to_owned());
+    let mut keys = Vec::new();
+    let mut last = "it is empty".to_owned();
     for key in set.keys.into_iter().filter(|key| key.purpose.as_deref().is_none_or(|purpose| purpose == "sig")) {
         let is_short = |text: &Option<String>| text.as_ref().is_none_or(|text| text.len() <= TEXT_LEN_MAX);
         match parse_public_key(&key) {
@@ -88,7 +89,8 @@ mod tests {
 
     #[test]
     fn keys_that_cannot_sign_tokens_are_left_out() {
-        let (modulus, point) = ("A".repeat(342), "A".repeat(43));
+        let modulus = "A".repeat(342);
+        let point = "A".repeat(43);
         let rsa =
             format!(r#"{{"kty": "RSA", "kid": "a", "alg": "RS256", "use": "sig", "n": "{modulus}", "e": "AQAB"}}"#);
         let ec = format!(r#"{{"kty": "EC", "crv": "P-256", "x": "{point}=", "y": "{point}"}}"#);

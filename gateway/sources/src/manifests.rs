@@ -47,7 +47,8 @@ impl Manifests {
             rules_changed |= !key.kind.is_of_service();
         }
         let mut next = LocalCatalog::clone(&self.catalog);
-        let (index, pods) = (&self.index, PodRecords::new());
+        let index = &self.index;
+        let pods = PodRecords::new();
         // One team writes the directory, so all addresses in it are trusted.
         self.services.rebuild_changed_services(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))

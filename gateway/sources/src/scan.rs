@@ -162,7 +162,8 @@ impl Scanner {
     ) -> Vec<String> {
         let (known, new): (Vec<ManifestFile>, Vec<ManifestFile>) =
             files.into_iter().partition(|file| self.known.contains_key(&file.name));
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let mut names = Vec::with_capacity(known.len() + new.len());
         for file in known.into_iter().chain(new) {
             names.push(file.name.clone());

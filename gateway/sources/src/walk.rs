@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn links_are_followed_inside_only() {
-        let (root, outside) = (tempfile::tempdir().expect("created"), tempfile::tempdir().expect("created"));
+        let root = tempfile::tempdir().expect("created");
+        let outside = tempfile::tempdir().expect("created");
         write(outside.path().join("secret.yaml"));
         write(root.path().join("..2026/a.yaml"));
         symlink("..2026", root.path().join("..data")).expect("linked");

@@ -62,7 +62,8 @@ pub(super) fn resolve_conflicts(
             }
         }
     }
-    let (mut hosts, mut settled) = (HostClaims::new(), Vec::new());
+    let mut hosts = HostClaims::new();
+    let mut settled = Vec::new();
     for (name, route) in by_age {
         let mut parents = Vec::new();
         for parent in &route.parents {

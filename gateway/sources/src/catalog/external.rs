@@ -92,7 +92,8 @@ fn expansions_within_limit<'a>(
     rules: &ExternalRules<'a>,
     errors: &mut Vec<ReferenceError>,
 ) -> Vec<(Expansion<'a>, &'a EntryRecord)> {
-    let (mut wanted, mut counts) = (Vec::new(), BTreeMap::<&Label, usize>::new());
+    let mut wanted = Vec::new();
+    let mut counts = BTreeMap::<&Label, usize>::new();
     for &(key, record) in entries {
         for client in [None].into_iter().chain(rules.consumer_namespaces(&key.namespace, record).into_iter().map(Some))
         {

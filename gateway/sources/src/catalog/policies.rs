@@ -74,7 +74,9 @@ impl ClusterPolicies<'_> {
         catalog.authentications = authentications.collect();
         let mut scope = |key: &ObjectKey, target: &PolicySelector| workloads.selectors_for(key, target, errors);
         let telemetry = self.telemetry.iter().map(|(key, record)| {
-            let (logged, traced, measured) = (record.logged.clone(), record.traced.clone(), record.measured.clone());
+            let logged = record.logged.clone();
+            let traced = record.traced.clone();
+            let measured = record.measured.clone();
             (key.namespaced(), Telemetry { selects: scope(key, &record.target), logged, traced, measured })
         });
         catalog.telemetry = telemetry.collect();
@@ -115,8 +117,8 @@ impl ClusterPolicies<'_> {
             let wide = self.sidecars.iter().filter(|(key, one)| is_meant(key) && one.labels.is_empty());
             wide.map(|(_, one)| *one).min_by_key(|one| one.created)
         };
-        let (of_namespace, of_mesh) =
-            (oldest(&|other| other.namespace == key.namespace), oldest(&|other| is_root(&other.namespace)));
+        let of_namespace = oldest(&|other| other.namespace == key.namespace);
+        let of_mesh = oldest(&|other| is_root(&other.namespace));
         let stated = [Some(own), of_namespace, of_mesh].into_iter().flatten().find(|one| one.has_outbound_policy);
         stated
             .into_iter()
@@ -143,7 +145,8 @@ impl ClusterPolicies<'_> {
         }
         let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
-            let (says, scope) = (record.access_rules(self.inherited_mode(key, record))?, PolicyScope::of(key, record));
+            let says = record.access_rules(self.inherited_mode(key, record))?;
+            let scope = PolicyScope::of(key, record);
             // Share the selector list, or memory would grow quadratically with the number of policies in a namespace.
             let narrower = narrower_than.entry((scope, &key.namespace)).or_insert_with(|| {
                 let narrower = scopes.iter().filter(|(other, narrower, _)| {

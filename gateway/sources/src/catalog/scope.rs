@@ -43,15 +43,14 @@ type NamespaceAddresses<'a> = BTreeMap<&'a Label, BTreeSet<IpAddr>>;
 
 impl<'a> Workloads<'a> {
     pub(super) fn new(pods: &'a PodRecords, namespaces: Option<&'a BTreeMap<Label, Labels>>) -> Self {
-        let (services, slices) = Default::default();
         let knows_namespaces = namespaces.is_some();
         Self {
             pods,
             knows_namespaces,
             gateways: &[],
             namespaces: namespaces.into_iter().flatten().collect(),
-            services,
-            slices,
+            services: Default::default(),
+            slices: Default::default(),
         }
     }
 
@@ -126,7 +125,8 @@ impl<'a> Workloads<'a> {
 
     /// Returns the waypoint of each Service, taken from labels or inferred from the `targets` of policies.
     pub(super) fn waypoints<'t>(&self, targets: impl Iterator<Item = (&'t Label, &'t PolicySelector)>) -> Waypoints {
-        let (mut found, mut asked) = (Waypoints::new(), BTreeSet::new());
+        let mut found = Waypoints::new();
+        let mut asked = BTreeSet::new();
         for (own, target) in targets.filter(|(_, target)| target.pods.is_none()) {
             if asked.is_empty() {
                 asked.insert((own, &Waypoint::All));

@@ -145,7 +145,8 @@ impl ServiceObjects<'_> {
                 mismatches.push(ReferenceError::new(key.clone(), reason));
                 settings.annotations = export.annotations.clone();
             }
-            (settings.claim, settings.has_cluster_name) = (export.claim, export.has_cluster_name);
+            settings.claim = export.claim;
+            settings.has_cluster_name = export.has_cluster_name;
             settings.export_to.clone_from(&export.export_to);
         }
         (settings != ServiceSettings::default()).then(|| Arc::new(settings))
@@ -235,8 +236,8 @@ impl MergedEndpoints {
                     *known_readiness = (*known_readiness).max(*readiness);
                 }
                 None => {
-                    let (address, ports, silent) = (*address, ports.clone(), BTreeSet::new());
-                    let (ready, secondary) = (false, false);
+                    let address = *address;
+                    let ports = ports.clone();
                     let place = place.by(service.settings.preference()).map(Into::into);
                     let labels = variant_labels(&mut self.variants, service, labels);
                     let endpoint = Endpoint {
@@ -245,9 +246,9 @@ impl MergedEndpoints {
                         sidecar_port,
                         istio_ports,
                         workload,
-                        ready,
-                        silent,
-                        secondary,
+                        ready: false,
+                        silent: BTreeSet::new(),
+                        secondary: false,
                         unconfirmed,
                         place,
                         labels,

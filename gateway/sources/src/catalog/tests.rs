@@ -11,8 +11,9 @@ use crate::object::ReadOptions;
 
 /// Reads manifests and joins them.
 fn build_text(text: &str) -> (LocalCatalog, Vec<String>) {
-    let (ingress, trusted) = (Some("public".to_owned()), TrustedNamespaces::All);
-    let options = ReadOptions { allow_loopback: true, ingress, trusted, ..ReadOptions::default() };
+    let ingress = Some("public".to_owned());
+    let options =
+        ReadOptions { allow_loopback: true, ingress, trusted: TrustedNamespaces::All, ..ReadOptions::default() };
     let reading = document::read("shop.yaml", text.as_bytes(), &options);
     assert!(reading.problems.list.is_empty(), "{:?}", reading.problems);
     let (catalog, mismatches) = build(reading.accepted.iter().map(|accepted| (&accepted.key, &*accepted.object)));
@@ -312,7 +313,8 @@ fn the_narrowest_peer_authentication_applies() {
 
 #[test]
 fn policies_hold_under_the_longest_names() {
-    let (first, second) = (format!("{}1", "a".repeat(252)), format!("{}2", "a".repeat(252)));
+    let first = format!("{}1", "a".repeat(252));
+    let second = format!("{}2", "a".repeat(252));
     let deny = |name: &str| security("AuthorizationPolicy", &format!("shop/{name}"), "action: DENY, rules: [{}]");
     let strict = |name: &str| security("PeerAuthentication", &format!("shop/{name}"), "mtls: {mode: STRICT}");
     let text = [deny(&first), deny(&second), strict(&first), strict(&second)].concat();
@@ -338,7 +340,8 @@ spec:
              spec: {{from: [{{group: {group}, {from}}}], to: [{to}]}}\n"
         )
     };
-    let (of_shop, services) = ("kind: HTTPRoute, namespace: shop", "{group: '', kind: Service}");
+    let of_shop = "kind: HTTPRoute, namespace: shop";
+    let services = "{group: '', kind: Service}";
     for (grant, is_permitted) in [
         (String::new(), false),
         (grant("books", of_shop, services), true),
@@ -376,7 +379,9 @@ fn only_one_kind_of_routes_applies_to_a_port_or_a_host() {
         )
     };
     let service = |port: &str| format!("{{group: '', kind: Service, name: reviews{port}}}");
-    let (all, one, other) = (service(""), service(", port: 9080"), service(", port: 9000"));
+    let all = service("");
+    let one = service(", port: 9080");
+    let other = service(", port: 9000");
     let gateway = "{name: public}".to_owned();
     for (http, grpc, expected) in [
         ((2, &all, ""), (1, &all, ""), ["[]", r#"[{"service":"shop/reviews","port":null}]"#]),
@@ -414,7 +419,8 @@ fn only_one_kind_of_routes_applies_to_a_port_or_a_host() {
 fn only_clients_of_a_service_reach_it_without_its_permission() {
     let service =
         |namespace: &str, name: &str| format!("{{group: '', kind: Service, name: {name}, namespace: {namespace}}}");
-    let (ledger, own) = (service("books", "ledger"), service("shop", "reviews"));
+    let ledger = service("books", "ledger");
+    let own = service("shop", "reviews");
     for (parents, is_permitted) in [
         (ledger.clone(), true),
         (format!("{ledger}, {own}"), false),
@@ -439,7 +445,8 @@ fn a_sidecar_of_istio_expects_mutual_tls_unless_that_is_disabled() {
             "---\napiVersion: security.istio.io/v1\nkind: PeerAuthentication\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
         )
     };
-    let (ports, address) = ("{name: http, port: 8080}, {name: tcp-admin, port: 9000}", "{addresses: [10.0.0.1]}");
+    let ports = "{name: http, port: 8080}, {name: tcp-admin, port: 9000}";
+    let address = "{addresses: [10.0.0.1]}";
     let label = |slice: String| slice.replace("labels: {", "labels: {app: reviews, security.istio.io/tlsMode: istio, ");
     let istio = label(slice("a", "", ports, address));
     let machine = |more: &str| {

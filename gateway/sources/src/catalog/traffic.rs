@@ -90,14 +90,17 @@ pub(super) fn add_traffic_policies(
     errors: &mut Vec<ReferenceError>,
 ) {
     let roots = ROOT_NAMESPACES.map(|root| root.parse::<Label>().expect("a label"));
-    (catalog.traffic, catalog.subsets, catalog.consumer_traffic) = Default::default();
+    catalog.traffic = Default::default();
+    catalog.subsets = Default::default();
+    catalog.consumer_traffic = Default::default();
     let naming = rules.iter().filter(|(_, rule)| !rule.localities.is_empty());
     catalog.named_localities = naming.map(|(key, rule)| (key.namespaced(), rule.localities.clone())).collect();
     for (service, rules) in by_service(rules, workloads, errors) {
         let destination = |client: Option<&Label>| {
             let followed = Followed::for_client(client, &service.namespace, &rules);
             let subsets = followed.subsets().into_iter().map(|(name, SubsetRecord { labels, traffic, .. })| {
-                let (addresses, traffic) = (instance_addresses(workloads, service, labels), Arc::new(traffic.clone()));
+                let addresses = instance_addresses(workloads, service, labels);
+                let traffic = Arc::new(traffic.clone());
                 (name.clone(), Subset { labels: labels.clone(), addresses, traffic })
             });
             let traffic =

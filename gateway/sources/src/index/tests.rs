@@ -50,7 +50,8 @@ fn an_invalid_document_keeps_the_last_good_state_of_its_object_only() {
 
 #[test]
 fn namespace_object_limit_does_not_affect_policies_or_other_namespaces() {
-    let (mut index, shop) = (Fixture::default(), "shop".parse().expect("valid"));
+    let mut index = Fixture::default();
+    let shop = "shop".parse().expect("valid");
     index.settled("f", &[A]);
     while index.0.shares.try_add(&shop, false) {}
     let policy = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: p, namespace: shop}\n";
@@ -153,7 +154,8 @@ fn an_access_policy_that_never_was_valid_denies_all() {
             "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {{name: p, namespace: shop}}\nspec: {{rules: {rules}}}\n"
         )
     };
-    let (good, broken) = (policy("[{}]"), policy("all"));
+    let good = policy("[{}]");
+    let broken = policy("all");
     let holds = |index: &mut Fixture| {
         index.0.merge_changed();
         index.0.objects().map(|(_, placed)| placed).map(|placed| (*placed.object).clone()).collect::<Vec<_>>()

@@ -44,7 +44,8 @@ pub(super) fn parents(route: &DynamicObject) -> Vec<ParentGateway> {
 
 /// Returns the gateway that an entry of `parentRefs` names, if any. `own` is the route's namespace.
 fn parent_gateway(own: &str, parent: &Value) -> Option<ParentGateway> {
-    let (namespace, name) = (parent["namespace"].as_str().unwrap_or(own).parse().ok()?, parent["name"].as_str()?);
+    let namespace = parent["namespace"].as_str().unwrap_or(own).parse().ok()?;
+    let name = parent["name"].as_str()?;
     Some(ParentGateway {
         gateway: match parent["kind"].as_str().unwrap_or("Gateway") {
             "Gateway" => NamespacedName { namespace, name: name.to_owned() },
@@ -207,18 +208,21 @@ pub(super) fn attach(
     }
     let mut attached: Vec<(RouteName, HttpRoute)> = vec![(name.clone(), route.clone())];
     for (number, ((redirects, hostnames, owner), listeners)) in groups.into_iter().enumerate() {
-        let (gateways, parents) =
-            (vec![owner.clone()], listeners.into_iter().map(|gateway| Parent::Gateway { gateway, section: None }));
+        let gateways = vec![owner.clone()];
+        let parents = listeners.into_iter().map(|gateway| Parent::Gateway { gateway, section: None });
         if number == 0 && !redirects {
             let (_, first) = &mut attached[0];
-            (first.hostnames, first.gateways) = (hostnames, gateways);
+            first.hostnames = hostnames;
+            first.gateways = gateways;
             first.parents.extend(parents);
         } else {
             let mut name = name.clone();
             name.name.name.push_str(&format!("#{number}"));
             let mut copy = HttpRoute { hostnames, gateways, parents: parents.collect(), ..route.clone() };
             if redirects {
-                (copy.rules, copy.ingress_rules, copy.connections) = (Arc::from([to_https()]), None, Vec::new());
+                copy.rules = Arc::from([to_https()]);
+                copy.ingress_rules = None;
+                copy.connections = Vec::new();
                 copy.ingress_connections = None;
             }
             attached.push((name, copy));

@@ -130,7 +130,8 @@ fn read_service(gateway: Option<NamespacedName>, object: &DynamicObject) -> Ingr
     let claims = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CLAIMS_ANNOTATION));
     let claims = claims.into_iter().flat_map(|claims| claims.split_whitespace()).map(str::to_owned).collect();
     let object = &object.data;
-    let (spec, number) = (&object["spec"], |port: &Value| u16::try_from(port.as_u64()?).ok());
+    let spec = &object["spec"];
+    let number = |port: &Value| u16::try_from(port.as_u64()?).ok();
     let ports = spec["ports"].as_array().into_iter().flatten();
     let ports = ports.filter_map(|port| number(&port["port"]).zip(number(&port["targetPort"]))).collect();
     let balancers = object["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
@@ -170,7 +171,8 @@ pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
     if manifest["apiVersion"].as_str()?.split_once('/')?.0 != GROUP {
         return None;
     }
-    let (metadata, spec) = (&manifest["metadata"], &manifest["spec"]);
+    let metadata = &manifest["metadata"];
+    let spec = &manifest["spec"];
     match manifest["kind"].as_str()? {
         "Gateway" if spec["gatewayClassName"] == "istio" => {
             let name = metadata["name"].as_str().unwrap_or_default();

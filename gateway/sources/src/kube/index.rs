@@ -232,7 +232,8 @@ impl KubeIndex {
 
     /// Stores or removes an object of the ingress.
     fn set_ingress(&mut self, key: (IngressKind, NamespacedName), record: Option<IngressRecord>) {
-        let (watched, NamespacedName { namespace, name }) = (WatchedResource::Ingress(key.0), key.1.clone());
+        let watched = WatchedResource::Ingress(key.0);
+        let NamespacedName { namespace, name } = key.1.clone();
         let known = self.ingress.all.get(&key);
         self.rules_changed |= known != record.as_ref();
         match (known.is_some(), record) {
@@ -384,7 +385,8 @@ impl KubeIndex {
             next.is_ingress_shared = self.ingress.sharing() != IngressSharing::Separate;
             errors.extend(self.host_conflicts(&next.gateways));
             catalog::resolve_routes(&mut next, objects, &self.trusted, &mut errors);
-            (self.rule_errors, self.rules_changed) = (errors, false);
+            self.rule_errors = errors;
+            self.rules_changed = false;
         }
         if *self.catalog != next {
             self.catalog = Arc::new(next);
@@ -406,7 +408,8 @@ impl KubeIndex {
                 (is_for_gateways && !parents.is_empty()).then_some((name, &**route, parents))
             })
         };
-        let (mut attached, gateways) = (routes.clone(), self.all_gateways());
+        let mut attached = routes.clone();
+        let gateways = self.all_gateways();
         for (name, route, parents) in asking() {
             let all = attach(name, route, parents, &gateways);
             attached.extend(all.into_iter().map(|(name, route)| (name, Arc::new(route))));

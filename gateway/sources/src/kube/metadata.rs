@@ -49,7 +49,8 @@ impl MetadataFindings {
 
     /// Returns whether the object's findings have changed.
     fn set_findings(&mut self, object: &impl Resource, findings: Vec<String>) -> bool {
-        let (objects, name) = (self.findings.entry(object.namespace()).or_default(), object.name_any());
+        let objects = self.findings.entry(object.namespace()).or_default();
+        let name = object.name_any();
         let has_changed = objects.remove(&name).unwrap_or_default() != findings;
         if !findings.is_empty() && objects.len() < OBJECTS_MAX {
             objects.insert(name, findings);

@@ -29,7 +29,8 @@ impl KubeWatcher {
             else {
                 return;
             };
-            let (mut is_answered, mut is_complete) = (true, true);
+            let mut is_answered = true;
+            let mut is_complete = true;
             for name in &names {
                 // While the API server does not answer, the last known version stays.
                 let answer = self.get(name).await;

@@ -43,7 +43,8 @@ impl RouteHosts {
                 owners.entry(host).or_insert(name);
             }
         }
-        let (mut detached, mut errors) = (Vec::new(), Vec::new());
+        let mut detached = Vec::new();
+        let mut errors = Vec::new();
         for (name, route) in ranked.into_iter().filter(|(name, _)| !is_trusted(name)) {
             let namespace = &name.name.namespace;
             let foreign = |host: &HostPattern| {
@@ -118,8 +119,8 @@ mod tests {
         let by_server_name =
             HttpRoute { hostnames: Vec::new(), connections: vec![passed], ..HttpRoute::clone(&of_shop) };
         routes.insert(name("other/tls"), Arc::new(by_server_name));
-        let (written, trusted) =
-            (routes.clone(), TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
+        let written = routes.clone();
+        let trusted = TrustedNamespaces::Listed(["platform".parse().expect("valid")].into());
         let mut served = RouteHosts::default();
         let errors = served.resolve_conflicts(&mut routes, &trusted);
         for (text, _, is_attached) in by_age {

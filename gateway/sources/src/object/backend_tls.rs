@@ -134,8 +134,8 @@ impl BackendTlsRecord {
             let port = target["sectionName"].as_str().and_then(|port| port.parse().ok());
             Some((target["name"].as_str()?.parse().ok()?, port))
         });
-        let (targets, authorities) = (targets.take(PARENTS_MAX).collect(), Vec::new());
-        Self { targets, tls: ServerTls::closed(), authorities, created: i64::MAX }
+        let targets = targets.take(PARENTS_MAX).collect();
+        Self { targets, tls: ServerTls::closed(), authorities: Vec::new(), created: i64::MAX }
     }
 }
 

@@ -154,7 +154,8 @@ fn policy(
         detect(outliers, &mut policy, warnings)?;
     }
     if let Some(balancer) = spec.load_balancer {
-        (policy.affinity, policy.warmup) = (None, Warmup::default());
+        policy.affinity = None;
+        policy.warmup = Warmup::default();
         balance(balancer, &mut policy, own, warnings)?;
     }
     if let Some(BudgetSpec { percent, min_retry_concurrency }) = spec.retry_budget {
@@ -170,14 +171,17 @@ fn policy(
     // A subset's settings also override the port-level settings of its service.
     for port in ports.values_mut().map(Arc::make_mut) {
         if changes[0] {
-            (port.limits, port.tcp) = (policy.limits.clone(), policy.tcp);
+            port.limits = policy.limits.clone();
+            port.tcp = policy.tcp;
         }
         if changes[1] {
             port.outliers.clone_from(&policy.outliers);
         }
         if changes[2] {
-            (port.affinity, port.warmup) = (policy.affinity.clone(), policy.warmup.clone());
-            (port.next_region, port.shares) = (policy.next_region.clone(), policy.shares.clone());
+            port.affinity = policy.affinity.clone();
+            port.warmup = policy.warmup.clone();
+            port.next_region = policy.next_region.clone();
+            port.shares = policy.shares.clone();
         }
         if changes[3] {
             port.tls.clone_from(&policy.tls);
@@ -205,7 +209,8 @@ fn tcp_settings(spec: &TcpSpec) -> Result<TcpSettings, FieldError> {
     let seconds = |field, time| read(field, time).map(|time| time.as_secs() + u64::from(time.subsec_nanos() > 0));
     let keepalive = match &spec.tcp_keepalive {
         Some(spec) => {
-            let (time, interval) = (seconds("time", &spec.time)?, seconds("interval", &spec.interval)?);
+            let time = seconds("time", &spec.time)?;
+            let interval = seconds("interval", &spec.interval)?;
             Keepalive::new(time, interval, spec.probes.unwrap_or(0))
         }
         None => Keepalive::DEFAULT,
@@ -233,7 +238,8 @@ fn apply_pool_limits(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreak
     let count = |number: Option<u64>| {
         number.filter(|number| *number > 0).map(|number| usize::try_from(number.min(COUNT_MAX)).unwrap_or(usize::MAX))
     };
-    let (pending, connections) = (count(http.http1_max_pending_requests), count(tcp.max_connections));
+    let pending = count(http.http1_max_pending_requests);
+    let connections = count(tcp.max_connections);
     limits.pending = pending.unwrap_or(limits.pending);
     limits.connections = connections.unwrap_or(limits.connections);
     limits.retries = count(http.max_retries).unwrap_or(limits.retries);

@@ -92,7 +92,8 @@ pub(crate) fn convert(
     let annotations = slice.metadata.annotations.clone().unwrap_or_default();
     let sidecar_port = annotations.get(SIDECAR_PORT_ANNOTATION).map(|text| sidecar_port(text)).transpose()?;
     let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
-    let (ports, instances) = (ports(slice.ports.as_deref().unwrap_or_default())?, read_endpoints(slice, rules)?);
+    let ports = ports(slice.ports.as_deref().unwrap_or_default())?;
+    let instances = read_endpoints(slice, rules)?;
     let numbers: Vec<_> = ports.values().copied().chain(sidecar_port.map(Some)).collect();
     if let Some(SliceEndpoint { address, .. }) =
         instances.iter().find(|instance| is_own(instance.address, &numbers, &rules.own))
@@ -209,7 +210,8 @@ fn read_endpoints(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<Slic
                 let known =
                     |name: &Option<String>| name.as_deref().filter(|name| name.len() <= PLACE_LEN_MAX).map(Into::into);
                 let place = Topology { zone: known(&endpoint.zone), node: known(&endpoint.node_name) };
-                let (readiness, pod) = (readiness(endpoint), pod(endpoint));
+                let readiness = readiness(endpoint);
+                let pod = pod(endpoint);
                 instances.push(SliceEndpoint { address, readiness, pod, hostname, place });
             }
         }

@@ -72,7 +72,8 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
 /// Returns the key for a manifest that seems to restrict access, although its kind, name or syntax is wrong. `place`
 /// gives a name to one that has none. `None` if even its namespace is unknown.
 pub(crate) fn key(manifest: &Value, place: impl Hash) -> Option<ObjectKey> {
-    let (written, version) = (manifest["kind"].as_str()?, manifest["apiVersion"].as_str().unwrap_or_default());
+    let written = manifest["kind"].as_str()?;
+    let version = manifest["apiVersion"].as_str().unwrap_or_default();
     let kind = RESTRICTING.into_iter().find(|kind| is_typo(written, group_kind_versions(*kind).1))?;
     // Linkerd has an AuthorizationPolicy too.
     if version.contains("linkerd") {

@@ -58,7 +58,8 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     if !(EVERY_MIN..=EVERY_MAX).contains(&every) {
         return Err(wrong(format!("every: between {EVERY_MIN:?} and {EVERY_MAX:?} are possible")));
     }
-    let [healthy, unhealthy] = [written.healthy.unwrap_or(HEALTHY), written.unhealthy.unwrap_or(UNHEALTHY)];
+    let healthy = written.healthy.unwrap_or(HEALTHY);
+    let unhealthy = written.unhealthy.unwrap_or(UNHEALTHY);
     if ![healthy, unhealthy].iter().all(|threshold| (1..=THRESHOLD_MAX).contains(threshold)) {
         return Err(wrong(format!("healthy and unhealthy: 1 to {THRESHOLD_MAX} are possible")));
     }

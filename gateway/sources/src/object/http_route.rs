@@ -59,7 +59,8 @@ fn read(
     let Spec { parent_refs, hostnames, rules: given } = spec;
     at_most("spec.parentRefs", parent_refs.len(), PARENTS_MAX)?;
     at_most("spec.rules", given.len(), RULES_MAX)?;
-    let (mut parents, asked) = (Vec::new(), parent_refs.len());
+    let mut parents = Vec::new();
+    let asked = parent_refs.len();
     for parent in parent_refs {
         parents.extend(parent::read(parent, namespace, rules, warnings)?);
     }
@@ -229,7 +230,8 @@ fn read_backend(
 }
 
 fn service(spec: BackendRef, own: &Label) -> Result<(ServiceName, u16), FieldError> {
-    let (group, kind) = (spec.group.as_deref().unwrap_or(""), spec.kind.as_deref().unwrap_or("Service"));
+    let group = spec.group.as_deref().unwrap_or("");
+    let kind = spec.kind.as_deref().unwrap_or("Service");
     if !matches!((group, kind), ("" | "core", "Service") | ("multicluster.x-k8s.io", "ServiceImport")) {
         return Err(FieldError::about(
             &spec.name,
@@ -249,7 +251,8 @@ fn service(spec: BackendRef, own: &Label) -> Result<(ServiceName, u16), FieldErr
 /// Parses a Gateway API duration (GEP-2257). Returns `None` for zero, which means no limit.
 fn duration(field: &str, text: &str) -> Result<Option<Duration>, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 500ms or 1m30s"));
-    let (mut rest, mut sum) = (text, Duration::ZERO);
+    let mut rest = text;
+    let mut sum = Duration::ZERO;
     while !rest.is_empty() {
         let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let (number, unit) = rest.split_at(digits);

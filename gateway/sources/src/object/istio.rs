@@ -101,7 +101,8 @@ pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> 
 /// Like [`duration`], but without the upper bound for timeouts.
 pub(super) fn unbounded_duration(field: &str, text: &str) -> Result<Duration, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 0.5s or 1m30s"));
-    let (mut rest, mut millis) = (text, 0.0_f64);
+    let mut rest = text;
+    let mut millis = 0.0_f64;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
         let (number, unit) = rest.split_at(end);

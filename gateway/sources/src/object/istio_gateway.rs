@@ -84,7 +84,8 @@ pub(crate) fn convert(
     options: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<IngressGateway, FieldError> {
-    let (since, health_path) = (manifest.created(), health_path(manifest.annotations(), warnings));
+    let since = manifest.created();
+    let health_path = health_path(manifest.annotations(), warnings);
     let Spec { selector, servers } = manifest.spec;
     let others = selector.iter().next_back().filter(|_| !options.aliases.select_ingress(&selector));
     if servers.len() > SERVERS_MAX || servers.iter().any(|server| server.hosts.len() > SERVERS_MAX) {

@@ -38,7 +38,8 @@ impl RouteTargets {
         if targets.len() > PARENTS_MAX {
             return Err(FieldError::about("targetRefs", format!("targetRefs: {PARENTS_MAX} at most are possible")));
         }
-        let (mut routes, mut gateways) = (Vec::new(), Vec::new());
+        let mut routes = Vec::new();
+        let mut gateways = Vec::new();
         for target in targets {
             let (kind, name) = read_target(target, namespace)?;
             match kind {

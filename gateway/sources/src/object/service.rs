@@ -74,7 +74,8 @@ pub(crate) fn convert(
         let reason = format!("spec.ports has {} ports, {PORTS_PER_SERVICE_MAX} are allowed", given.len());
         return Err(FieldError::about("ports", reason));
     }
-    let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut numbers = BTreeSet::new();
     let mut settings = settings(spec);
     let mut ports = Vec::with_capacity(given.len());
     for spec in given {
@@ -102,7 +103,8 @@ pub(crate) fn convert(
         });
     }
     ports.sort_by_key(|port| port.port);
-    let (labels, pod_labels) = (service.metadata.labels.clone().unwrap_or_default(), pod_labels(service, spec));
+    let labels = service.metadata.labels.clone().unwrap_or_default();
+    let pod_labels = pod_labels(service, spec);
     settings.other_ports.sort();
     let annotations = service.metadata.annotations.as_ref();
     let fails_over = fails_over(annotations, warnings);
@@ -191,7 +193,8 @@ fn tunnel_rules(
     warnings: &mut Vec<FieldError>,
 ) -> Option<Arc<TunnelRules>> {
     let mut is_on = |name| bool_annotation(annotations, name, warnings) == Some(true);
-    let (is_forward_proxy, closes_connections) = (is_on(FORWARD_PROXY_ANNOTATION), is_on(CLOSE_CONNECTIONS_ANNOTATION));
+    let is_forward_proxy = is_on(FORWARD_PROXY_ANNOTATION);
+    let closes_connections = is_on(CLOSE_CONNECTIONS_ANNOTATION);
     let stated = given.iter().filter(|spec| spec.app_protocol.is_some() && is_tcp(spec.protocol.as_deref()));
     let is_stated = |port: &u16| stated.clone().any(|spec| spec.port == i32::from(*port));
     let http_only =

@@ -135,7 +135,8 @@ pub(crate) fn convert(
         }
         _ => {}
     }
-    let (mut ports, mut port_names) = (BTreeMap::new(), BTreeMap::new());
+    let mut ports = BTreeMap::new();
+    let mut port_names = BTreeMap::new();
     for written in spec.ports {
         let Some(port) = port(&written, warnings)? else { continue };
         let number = port.number;
@@ -321,7 +322,8 @@ mod tests {
             (json!([".", "books"]), &platform, Some("shop books"), false),
         ] {
             let rules = ReadOptions { trusted: trusted.clone(), ..ReadOptions::default() };
-            let (own, mut warnings) = ("shop".parse().expect("valid"), Vec::new());
+            let own = "shop".parse().expect("valid");
+            let mut warnings = Vec::new();
             let exported: Vec<String> = serde_json::from_value(exported).expect("a list");
             let clients = clients(&exported, &own, &rules, &mut warnings).expect("valid");
             let clients = clients.map(|all| all.iter().map(Label::as_str).collect::<Vec<_>>().join(" "));

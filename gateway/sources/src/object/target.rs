@@ -107,7 +107,8 @@ impl PolicySelector {
 
     /// Returns the pods with these labels, and the ingress if it has them.
     fn of_pods(selector: LabelSelector, own: &Label, options: &ReadOptions, warnings: &mut Vec<FieldError>) -> Self {
-        let (mut target, labels) = (Self::default(), &selector.match_labels);
+        let mut target = Self::default();
+        let labels = &selector.match_labels;
         if let Some(gateway) = selector.gateway() {
             target.add("Gateway", gateway, own, options);
             target.keep_within(own, options);
@@ -129,7 +130,8 @@ impl PolicySelector {
     pub(super) fn of_unreadable(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Self {
         let spec = &manifest["spec"];
         let refs = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
-        let (mut target, mut is_named) = (Self::default(), false);
+        let mut target = Self::default();
+        let mut is_named = false;
         for TargetRef { kind, name, .. } in refs.filter_map(|target| TargetRef::deserialize(target).ok()) {
             is_named = true;
             target.add(meant(&kind).unwrap_or_default(), &name, namespace, options);

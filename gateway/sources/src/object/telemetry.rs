@@ -184,7 +184,8 @@ fn span_rules(spec: &TracingSpec, warnings: &mut Vec<FieldError>) -> Result<Span
                 continue;
             }
         };
-        let (header, value) = (tag.0, tag.1.clone());
+        let header = tag.0;
+        let value = tag.1.clone();
         let longest = [Some(name), header.as_ref(), Some(&value)].into_iter().flatten().map(String::len).max();
         if tags.len() >= TAGS_MAX || longest > Some(TAG_LEN_MAX) {
             let reason = format!("tracing.customTags: {TAGS_MAX} tags with texts of {TAG_LEN_MAX} bytes are possible");
@@ -256,7 +257,8 @@ mod tests {
                 {"match": {"mode": "SERVER"}, "tagOverrides": tags},
             ]},
         ]}});
-        let (mut warnings, namespace) = (Vec::new(), "shop".parse().expect("valid"));
+        let mut warnings = Vec::new();
+        let namespace = "shop".parse().expect("valid");
         let manifest = super::super::typed(&manifest, &mut warnings).expect("a manifest");
         let record = convert(manifest, &namespace, &ReadOptions::default(), &mut warnings).expect("valid");
         assert!(warnings.is_empty(), "{warnings:?}");

@@ -85,7 +85,8 @@ fn an_export_says_labels_for_its_imports_and_other_fields_are_reported() {
 
 #[test]
 fn only_operators_say_something_about_the_requests_of_all_namespaces() {
-    let (security, envoy) = ("security.istio.io/v1", "gateway.envoyproxy.io/v1alpha1");
+    let security = "security.istio.io/v1";
+    let envoy = "gateway.envoyproxy.io/v1alpha1";
     let of_kinds = [
         ("AuthorizationPolicy", security, json!({"action": "DENY", "rules": [{}]})),
         ("RequestAuthentication", security, json!({})),

@@ -41,7 +41,8 @@ pub(crate) fn convert(
     let clients = istio::export_to(&export_to.unwrap_or_default(), namespace)?;
     let is_for_mesh = gateways.is_empty() || gateways.iter().any(|gateway| gateway == MESH);
     let mut outside: Vec<&String> = gateways.iter().filter(|gateway| *gateway != MESH).collect();
-    let (mut parents, mut external_hosts) = (Vec::new(), Vec::new());
+    let mut parents = Vec::new();
+    let mut external_hosts = Vec::new();
     for host in hosts.iter().filter(|_| is_for_mesh) {
         if let Some(service) = service_of(host, namespace) {
             warnings.extend(consumer_only(host, &service, namespace, clients.as_deref()));

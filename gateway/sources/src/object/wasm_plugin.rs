@@ -133,15 +133,14 @@ impl PluginRecord {
     /// Returns the fallback for an invalid WasmPlugin: a fail-closed plug-in that never runs, so no request passes.
     pub(crate) fn fail_closed(target: PolicySelector) -> Self {
         let module = Module { url: String::new(), digest: None };
-        let (configuration, environment, traffic) = Default::default();
         let plugin = Plugin {
             module,
             phase: PluginPhase::Last,
             priority: 0,
-            configuration,
-            environment,
+            configuration: Default::default(),
+            environment: Default::default(),
             fails_open: false,
-            traffic,
+            traffic: Default::default(),
         };
         Self { target, plugin: Arc::new(plugin), pull_secret: None }
     }

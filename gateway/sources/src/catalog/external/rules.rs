@@ -191,7 +191,8 @@ impl<'a> ExternalRules<'a> {
     ) -> Vec<(NamespacedName, ExternalHost)> {
         let home = &key.namespace;
         let below = record.entry.hosts.iter().flat_map(|host| self.hosts_under_wildcard(host, home, client)).flatten();
-        let (mut entries, mut rest) = (Vec::new(), record.entry.clone());
+        let mut entries = Vec::new();
+        let mut rest = record.entry.clone();
         for host in self.hosts_with_rules(home, record, client).chain(below).collect::<BTreeSet<_>>() {
             let plain = ExternalHost { hosts: vec![host.clone()], ..record.entry.clone() };
             let usual = self.apply_rules(home, record, &plain, None);
@@ -233,7 +234,8 @@ impl<'a> ExternalRules<'a> {
             let endpoints = record.entry.endpoints.iter().zip(&record.labels);
             let endpoints =
                 endpoints.filter(|(_, labels)| has_all(&subset.labels, &[labels])).map(|(one, _)| one.clone());
-            let (ports, endpoints) = (external_ports(record, Some(&subset.traffic)), endpoints.collect::<Vec<_>>());
+            let ports = external_ports(record, Some(&subset.traffic));
+            let endpoints = endpoints.collect::<Vec<_>>();
             // Without endpoints, the subset would mean all addresses of the host.
             if !endpoints.is_empty() || record.entry.endpoints.is_empty() {
                 entry

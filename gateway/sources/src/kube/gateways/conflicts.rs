@@ -24,8 +24,8 @@ const PORTS: SharedLimit = SharedLimit { limit: 1_024, unit: "ports of Gateways"
 /// host, and its clients get the routes of both.
 fn conflict(one: &IngressListener, other: &IngressListener, may_merge: bool) -> Option<&'static str> {
     use ListenerProtocol::{Https, Passthrough};
-    let (first, second) =
-        (*one.protocol.as_ref().ok()?, *other.protocol.as_ref().ok().filter(|_| one.port == other.port)?);
+    let first = *one.protocol.as_ref().ok()?;
+    let second = *other.protocol.as_ref().ok().filter(|_| one.port == other.port)?;
     if first != second && !(first.is_tls() && second.is_tls()) {
         return Some(PROTOCOL_CONFLICT);
     }
@@ -88,7 +88,8 @@ impl ListenerCandidate<'_> {
     /// address.
     fn precedence_key(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
         let namespace = &self.object.namespace;
-        let (claim, host) = (self.listener.claim_key(namespace), self.listener.claim_prefix(namespace));
+        let claim = self.listener.claim_key(namespace);
+        let host = self.listener.claim_prefix(namespace);
         let is_served = served.zip(claim).is_some_and(|(served, claim)| served.contains(&claim));
         let next = served.and_then(|served| served.range(host.clone()..).next());
         (!trusted.contains(namespace), !is_served, !next.is_some_and(|claim| claim.starts_with(&host)), self.position)
@@ -160,7 +161,8 @@ fn refused_listeners<'a>(
     ranked: &[ListenerCandidate<'a>],
     find_conflict: impl Fn(&ListenerCandidate<'a>, &ListenerCandidate<'a>) -> Option<StatusReason>,
 ) -> Vec<((usize, usize), StatusReason)> {
-    let (mut winners, mut losers) = (Vec::new(), Vec::new());
+    let mut winners = Vec::new();
+    let mut losers = Vec::new();
     for candidate in ranked {
         match winners.iter().find_map(|winner| find_conflict(winner, candidate)) {
             Some(refusal) => losers.push((candidate.position, refusal)),
@@ -223,7 +225,8 @@ fn refuse_unserved_listeners(objects: &mut Objects) {
     });
     let admitted = PORTS.admit(wanted);
     for (name, gateway) in objects {
-        let (since, owner) = (gateway.since, owner_of(name, gateway).clone());
+        let since = gateway.since;
+        let owner = owner_of(name, gateway).clone();
         for listener in gateway.listeners.iter_mut().filter(|listener| listener.protocol.is_ok()) {
             listener.is_shared |= name_in_istio(name).is_some();
             let is_beyond = !admitted.contains(&(since, owner.clone(), listener.port));

@@ -220,12 +220,13 @@ impl GatewayListenerSpec {
     }
 
     fn read(self, own: &Label) -> (IngressListener, Allowed) {
-        let (protocol, AllowedRoutes { namespaces, kinds }) = (self.protocol(), &self.allowed_routes);
+        let protocol = self.protocol();
+        let AllowedRoutes { namespaces, kinds } = &self.allowed_routes;
         let known = protocol.as_ref().map_or(&[][..], |(_, kinds)| kinds);
         let host =
             Some(&self.hostname).filter(|host| !host.is_empty()).map(|host| host.parse::<HostPattern>()).transpose();
-        let (from, version) =
-            (allowed(namespaces, Allowed::Same), self.tls.options.get(MIN_VERSION).map_or("1.2", String::as_str));
+        let from = allowed(namespaces, Allowed::Same);
+        let version = self.tls.options.get(MIN_VERSION).map_or("1.2", String::as_str);
         let wrong = (host.as_ref().err().map(|error| format!("hostname: {error}")))
             .or(from.as_ref().err().map(|error| format!("allowedRoutes.namespaces.selector: {error}")))
             .or((!["1.2", "1.3"].contains(&version)).then(|| format!("tls.options: {MIN_VERSION} is 1.2 or 1.3")));

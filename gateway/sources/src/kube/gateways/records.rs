@@ -236,7 +236,8 @@ fn add_client_validation(
     let frontend = owner.frontend.get(&Some(listener.port)).or(owner.frontend.get(&None)).cloned().flatten();
     let is_terminated = listener.protocol.as_ref().copied().is_ok_and(ListenerProtocol::is_terminated);
     if let Some((clients, unresolved)) = frontend.filter(|_| is_terminated) {
-        (listener.clients, listener.unresolved) = (Some(clients), listener.unresolved.take().or(unresolved));
+        listener.clients = Some(clients);
+        listener.unresolved = listener.unresolved.take().or(unresolved);
         permit_authorities(listener, ("Gateway", &name.namespace), grants);
     }
 }

@@ -124,7 +124,8 @@ fn host_conflicts_use_each_objects_namespace_and_trusted_namespaces_win() {
 
 #[test]
 fn editing_older_gateway_cannot_take_host_or_port_of_another_namespace() {
-    let (own, www) = (listener(81, "HTTP", "old.example.org"), listener(80, "HTTP", "www.example.com"));
+    let own = listener(81, "HTTP", "old.example.org");
+    let www = listener(80, "HTTP", "www.example.com");
     let settled = |objects: &[Value], before: &Gateways| {
         let records = records(objects, Some(IngressSharing::Shared));
         records.gateways(std::iter::empty(), &NamespaceLabels::new(), &[], &Default::default(), before)

@@ -87,8 +87,9 @@ impl KubeIndex {
     }
 
     fn has_export(&self, service: &ServiceName) -> bool {
-        let (kind, namespace, name) = (ObjectKind::ServiceExport, service.namespace.clone(), service.name.to_string());
-        self.objects.contains_key(&ObjectKey { kind, namespace, name })
+        let namespace = service.namespace.clone();
+        let name = service.name.to_string();
+        self.objects.contains_key(&ObjectKey { kind: ObjectKind::ServiceExport, namespace, name })
             || self.catalog.services.get(service).is_some_and(|known| known.exported)
     }
 }

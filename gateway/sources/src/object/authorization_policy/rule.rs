@@ -109,7 +109,8 @@ impl RuleReader<'_> {
     /// Reads a rule. Returns `None` if it can never match.
     pub(super) fn read_rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<AuthzRule> {
         self.known(&unknown).ok()?;
-        let (has_from, has_to) = (!from.is_empty(), !to.is_empty());
+        let has_from = !from.is_empty();
+        let has_to = !to.is_empty();
         let from: Vec<AuthzSource> = from.into_iter().filter_map(|from| self.read_source(from).ok()).collect();
         let to: Vec<AuthzOperation> = to.into_iter().filter_map(|to| self.read_operation(to).ok()).collect();
         let when = when.into_iter().map(|when| self.read_condition(when)).collect::<Result<Vec<_>, Never>>().ok()?;
@@ -165,7 +166,8 @@ impl RuleReader<'_> {
         read: impl Fn(&str, Effect) -> Result<Vec<Pattern>, PatternError>,
     ) -> Result<ValueMatch<Pattern>, Never> {
         let effect = |admits| if admits { Effect::Admits } else { Effect::Refuses };
-        let (included, excluded) = (effect(self.allows), effect(!self.allows));
+        let included = effect(self.allows);
+        let excluded = effect(!self.allows);
         let can_tell = !self.options.is_federation_unknown;
         let matches_nobody = |text: &&String| can_tell && read(text, included).is_ok_and(|all| all.is_empty());
         for text in any_of.iter().chain(none_of).filter(matches_nobody) {
@@ -221,7 +223,8 @@ impl RuleReader<'_> {
             self.unsupported(&key, &format!("{key} without values"))?;
             return Ok(None);
         }
-        let (of, not) = (&values[..], &not_values[..]);
+        let of = &values[..];
+        let not = &not_values[..];
         let source = |source| Some(AuthzCondition::Source(source));
         Ok(match key.as_str() {
             "source.ip" => source(AuthzSource { addresses: self.values(of, not, network)?, ..AuthzSource::default() }),
@@ -290,7 +293,8 @@ impl RuleReader<'_> {
             });
             (known.collect(), all_known)
         };
-        let ((any, any_known), (none, none_known)) = (read(any_of), read(none_of));
+        let (any, any_known) = read(any_of);
+        let (none, none_known) = read(none_of);
         match self.allows {
             // An invalid exclusion could have meant any caller, and a list of only invalid values allows no caller.
             true if !none_known || (any.is_empty() && !any_known) => Err(Never),

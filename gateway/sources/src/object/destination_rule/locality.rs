@@ -78,7 +78,9 @@ fn share(place: &str, permille: u32) -> Result<LocalityShare, FieldError> {
         name => label(DISTRIBUTE, name).map(Some),
     });
     let mut next = || parts.next().transpose().map(Option::flatten);
-    let (region, zone, rest) = (next()?, next()?, next()?);
+    let region = next()?;
+    let zone = next()?;
+    let rest = next()?;
     if rest.is_some() || (region.is_none() && zone.is_some()) {
         let reason = format!("{DISTRIBUTE}: {place:?} is not a locality: write region/zone/*, region/* or *");
         return Err(FieldError::about(place, reason));

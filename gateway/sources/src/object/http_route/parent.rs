@@ -17,7 +17,8 @@ pub(super) fn read(
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<Option<Parent>, FieldError> {
-    let (group, kind) = (spec.group.as_deref().unwrap_or(GROUP), spec.kind.as_deref().unwrap_or("Gateway"));
+    let group = spec.group.as_deref().unwrap_or(GROUP);
+    let kind = spec.kind.as_deref().unwrap_or("Gateway");
     match (group, kind) {
         (GROUP, "Gateway" | "ListenerSet") if rules.has_gateways => Ok(None),
         (GROUP, "Gateway") => gateway(spec, rules, warnings).map(Some),

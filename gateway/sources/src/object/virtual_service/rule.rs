@@ -250,7 +250,8 @@ fn retry(spec: RetrySpec, warnings: &mut Vec<FieldError>) -> Result<Retry, Field
             format!("retries.attempts: {}: a request is sent again {RETRIES_MAX} times at most", spec.attempts);
         warnings.push(FieldError::about(spec.attempts.to_string(), reason));
     }
-    let (mut codes, mut grpc_codes) = (Vec::<u16>::new(), Vec::new());
+    let mut codes = Vec::<u16>::new();
+    let mut grpc_codes = Vec::new();
     let words = spec.retry_on.filter(|words| !words.is_empty()).unwrap_or_else(|| RETRY_ON_DEFAULT.to_owned());
     for word in words.split(',').map(str::trim).filter(|word| !word.is_empty()) {
         match (word, word.parse()) {

@@ -32,7 +32,8 @@ fn by_end<'a, T>(table: &'a BTreeMap<String, T>, path: &str) -> Option<&'a T> {
 impl Examples {
     /// Returns a `spec` in which `field` has `value`; without one, only what the field needs beside it.
     fn spec(&self, kind: &str, field: &str, value: Option<&Value>) -> Value {
-        let (mut spec, mut path) = (self.kinds[kind].clone(), kind.to_owned());
+        let mut spec = self.kinds[kind].clone();
+        let mut path = kind.to_owned();
         let mut at = &mut spec;
         let steps: Vec<&str> = field.split('.').collect();
         for (index, step) in steps.iter().enumerate() {
@@ -60,10 +61,10 @@ impl Examples {
 
     /// Returns the catalog of the cluster with one more object, and the problems.
     fn outcome(&self, kind: &str, spec: &Value) -> (Arc<LocalCatalog>, Vec<String>) {
-        let (trusted, trust_domain) = (TrustedNamespaces::All, "us.acme.mesh".parse().ok());
+        let trust_domain = "us.acme.mesh".parse().ok();
         let options = ReadOptions {
             has_gateways: true,
-            trusted,
+            trusted: TrustedNamespaces::All,
             trust_domain,
             locality: "us/a".parse().ok(),
             ..ReadOptions::default()
@@ -112,7 +113,8 @@ impl Examples {
 #[test]
 fn every_field_is_followed_or_reported_or_has_no_effect_by_its_nature() {
     let examples: Examples = serde_saphyr::from_str(include_str!("fields/examples.yaml")).expect("valid");
-    let (mut kind, mut wrong) = ("", Vec::new());
+    let mut kind = "";
+    let mut wrong = Vec::new();
     for line in SCHEMAS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let [expected, field, written] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             kind = line;

@@ -53,7 +53,8 @@ fn is_refused(call: &str, operator: &[Value], team: &[Value]) -> bool {
     let of_team = [&objects(SHOP), team].concat().into_iter().map(|object| created(&object, "shop", 1, &options));
     // A later object replaces an earlier object of the same name.
     let catalog = index(of_operator.chain(of_team)).catalog();
-    let (view, workload) = (view_of(&catalog, true), "shop/default".parse().expect("valid"));
+    let view = view_of(&catalog, true);
+    let workload = "shop/default".parse().expect("valid");
     let pod = PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into());
     let gateways = ["shop/public".to_owned().try_into().expect("valid")];
     let at_gateways = || catalog.routes.values().filter(|route| !route.gateways.is_empty());

@@ -56,8 +56,8 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
     let (view, catalog) = view(others.0, others.1, has_gateways);
     let policies = |target: PolicyTarget<'_>| {
         let rules: Vec<_> = view.access_rules_for(target, 8080).collect();
-        let (tokens, telemetry): (Vec<_>, Vec<_>) =
-            (view.jwt_rules_for(target, 8080).collect(), view.telemetry_for(target).collect());
+        let tokens: Vec<_> = view.jwt_rules_for(target, 8080).collect();
+        let telemetry: Vec<_> = view.telemetry_for(target).collect();
         format!("{rules:?} {tokens:?} {telemetry:?} {:?} {:?}", view.plugins_for(target), view.egress_for(target))
     };
     let workload = "shop/default".parse().expect("valid");
