@@ -200,7 +200,8 @@ impl AgentHandle {
         let mut state = self.state.clone();
         tokio::spawn(async move {
             loop {
-                let (current, now) = (state.borrow_and_update().clone(), SystemTime::now());
+                let current = state.borrow_and_update().clone();
+                let now = SystemTime::now();
                 let ready = current.is_ready(now);
                 publish.send_if_modified(|known| std::mem::replace(known, ready) != ready);
                 tokio::select! {
@@ -258,9 +259,13 @@ impl Agent {
         let (published, view) = watch::channel(Arc::new(views::empty_view(site.clone())));
         let (demand, questions) = mpsc::channel(DEMAND_LEN);
         let (plaintext, reports) = PlaintextClients::new();
-        let (limits, (dry_runs, asked)) = (FederatedLimits::default(), watch::channel(None));
-        let ((attachment, modules), comparisons) = (watch::channel(None), Arc::<Comparisons>::default());
-        let (since, identity, changed) = (SystemTime::now(), LiveIdentity::new(), Arc::new(Notify::new()));
+        let limits = FederatedLimits::default();
+        let (dry_runs, asked) = watch::channel(None);
+        let (attachment, modules) = watch::channel(None);
+        let comparisons = Arc::<Comparisons>::default();
+        let since = SystemTime::now();
+        let identity = LiveIdentity::new();
+        let changed = Arc::new(Notify::new());
         identity_file::load(&config, &identity);
         let blank =
             AgentState { gateway: None, since, heard_at: None, certified_until: None, generation: 0, problem: None };
@@ -343,7 +348,10 @@ impl Agent {
         self.last_errors.clear();
         let now = SystemTime::now();
         self.state.send_modify(|state| {
-            (state.gateway, state.since, state.heard_at, state.problem) = (Some(gateway.clone()), now, Some(now), None);
+            state.gateway = Some(gateway.clone());
+            state.since = now;
+            state.heard_at = Some(now);
+            state.problem = None;
         });
     }
 

@@ -138,7 +138,8 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     if let Some(Command::Redirect(args)) = &args.command {
         return redirect::run(args);
     }
-    let (file, text) = (args.config.unwrap_or_else(|| "--config-text".into()), args.config_text);
+    let file = args.config.unwrap_or_else(|| "--config-text".into());
+    let text = args.config_text;
     let mut config = match text {
         Some(text) => SidecarConfig::parse(&file, &text)?,
         None => SidecarConfig::load(&file)?,
@@ -367,7 +368,8 @@ impl BoundSidecar {
 
 /// Binds the configured outbound address, and any further addresses at which redirected connections arrive.
 fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundListener>, BindError> {
-    let (configured, sources) = (config.listen.outbound, ClientSources::new(config.listen.outbound_sources.clone()));
+    let configured = config.listen.outbound;
+    let sources = ClientSources::new(config.listen.outbound_sources.clone());
     let role = ListenerRole::Outbound {
         sources: Arc::new(sources),
         service_cidrs: config.service_cidrs.as_slice().into(),
@@ -456,7 +458,8 @@ mod tests {
         let mut config = config(&federation, gateway.address);
         config.workload_api = Some(WorkloadApiConfig { socket: socket.clone(), callers: AllowedUsers::Owner });
         let sidecar = BoundSidecar::bind(config).expect("free ports");
-        let (agent, shutdown) = (sidecar.agent.clone(), CancellationToken::new());
+        let agent = sidecar.agent.clone();
+        let shutdown = CancellationToken::new();
         let addresses = [Some(sidecar.outbound_addr()), Some(sidecar.inbound_addr()), sidecar.status_addr()];
         let serving = tokio::spawn(sidecar.serve(shutdown.clone()));
         timeout(HANG_GUARD, agent.ready()).await.expect("in time");

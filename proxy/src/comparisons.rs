@@ -91,8 +91,8 @@ impl SharedComparison {
         outcome: CallOutcome,
         now: Instant,
     ) {
-        let (sample, now) =
-            (CallSample { kind, began: self.seconds_since_start(began), outcome }, self.seconds_since_start(now));
+        let sample = CallSample { kind, began: self.seconds_since_start(began), outcome };
+        let now = self.seconds_since_start(now);
         let mut comparison = self.lock();
         comparison.record(group, sample, now);
         let is_news = comparison.should_report(now) && !self.is_pending.swap(true, Ordering::Relaxed);

@@ -116,7 +116,8 @@ impl SidecarConfig {
     /// The sidecar's workload.
     #[must_use]
     pub fn workload(&self) -> Workload {
-        let (address, application) = (self.agent.workload_address, self.application_address);
+        let address = self.agent.workload_address;
+        let application = self.application_address;
         let SidecarListeners { outbound, inbound, metrics, .. } = self.listen;
         let own_ports = [
             outbound.port(),
@@ -172,7 +173,8 @@ fn read(top: &mut ConfigSection<'_>, path: &Path) -> Option<SidecarConfig> {
     let redirect_test = top.optional_section("redirect_test", pod::read_redirect_test);
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_TIMEOUT_DEFAULT);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
-    let (Introduced { trust_domain, introduction, token_source }, listen) = (introduced?, listen?);
+    let Introduced { trust_domain, introduction, token_source } = introduced?;
+    let listen = listen?;
     // Sidecars may share the directory, so the file is named after the inbound address, which is unique on a machine.
     let identity_file = state_dir.join(format!("{}_{}.pem", listen.inbound.ip(), listen.inbound.port()));
     Some(SidecarConfig {

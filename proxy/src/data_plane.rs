@@ -179,7 +179,7 @@ impl DataPlane {
         let balancer = Balancer::new(metrics.clone(), place, own_address, comparisons);
         let applications = application::ApplicationPool::default();
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
-        let (calls, empty_services) = (AtomicU64::new(0), EmptyServices::default());
+        let calls = AtomicU64::new(0);
         let federated_limits = agent.as_ref().map(|agent| agent.limits.clone()).unwrap_or_default();
         let shared = DataPlaneState {
             view,
@@ -192,7 +192,7 @@ impl DataPlane {
             observer,
             calls,
             is_shutdown_announced: AtomicBool::new(false),
-            empty_services,
+            empty_services: EmptyServices::default(),
             sessions,
             applications,
             tls_applications: TlsApplications::default(),

@@ -66,7 +66,8 @@ impl Istiod {
     /// Requests and renews the certificate until `shutdown`.
     #[must_use]
     pub fn start(config: IstioConfig, registry: &mut Registry, shutdown: &CancellationToken) -> Self {
-        let ((publish, state), until) = (watch::channel(IstiodState::default()), Gauge::default());
+        let (publish, state) = watch::channel(IstiodState::default());
+        let until = Gauge::default();
         let help = "When the certificate from istiod ends; 0 without one";
         registry.register("isthmus_istio_certified_until_timestamp_seconds", help, until.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(keep_certificate_renewed(config, publish, until)));
@@ -115,7 +116,8 @@ async fn keep_certificate_renewed(config: IstioConfig, state: watch::Sender<Isti
                 continue;
             }
         };
-        let (now, end) = (SystemTime::now(), credentials.not_after());
+        let now = SystemTime::now();
+        let end = credentials.not_after();
         let left = end.duration_since(now).unwrap_or_default();
         expiry_gauge.set(end.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed()));
         tracing::info!(valid_secs = left.as_secs(), "got a certificate from istiod");
@@ -155,7 +157,8 @@ async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Re
     let stream = TlsConnector::from(Arc::new(tls)).connect(server_name(host)?, stream).await;
     let stream = Box::new(stream.context("the TLS handshake failed")?);
     let channel = grpc::channel(Endpoint::from_shared(format!("http://{address}"))?, stream).await?;
-    let (key, file) = (PrivateKey::generate()?, directory.join(TOKEN_FILE));
+    let key = PrivateKey::generate()?;
+    let file = directory.join(TOKEN_FILE);
     let token = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     let name = spiffe_id(token.trim(), trust_domain.as_deref().unwrap_or(TRUST_DOMAIN));
     let mut request = tonic::Request::new(IstioCertificateRequest { csr: istio_csr(&key, name)? });

@@ -253,7 +253,8 @@ impl Metrics {
         let pairs = Arc::new(pairs);
         let constructor: fn() -> Histogram = || Histogram::new(LATENCY_BOUNDS);
         let latency = Family::new_with_constructor(constructor);
-        let (lines_dropped, spans_dropped) = (Counter::default(), Counter::default());
+        let lines_dropped = Counter::default();
+        let spans_dropped = Counter::default();
         let telemetry = TelemetrySinks::new(lines_dropped.clone(), spans_dropped.clone());
         let metrics = Self {
             requests: Family::default(),

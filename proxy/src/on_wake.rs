@@ -66,7 +66,8 @@ mod tests {
 
     #[tokio::test]
     async fn polls_once_at_first_and_then_only_when_woken() {
-        let (polls, token) = (Cell::new(0), CancellationToken::new());
+        let polls = Cell::new(0);
+        let token = CancellationToken::new();
         let mut cancelled = Box::pin(token.cancelled());
         let mut signal = OnWake::new(poll_fn(|cx| {
             polls.set(polls.get() + 1);

@@ -103,12 +103,11 @@ struct PluginTable {
 
 impl Default for PluginTable {
     fn default() -> Self {
-        let (has_plugins, running, states, metrics) = Default::default();
         Self {
-            has_plugins,
-            running,
-            states,
-            metrics,
+            has_plugins: Default::default(),
+            running: Default::default(),
+            states: Default::default(),
+            metrics: Default::default(),
             starting: FairQueue::new(STARTING),
             retiring: FairQueue::new(RETIRING),
         }
@@ -278,7 +277,8 @@ impl PluginVersions {
                 }
             }
         };
-        let (present, next) = (self.present.as_ref().map(changed), self.next.as_ref().map(changed));
+        let present = self.present.as_ref().map(changed);
+        let next = self.next.as_ref().map(changed);
         Box::pin(async move {
             tokio::select! {
                 () = async { present.expect("it is there").await }, if present.is_some() => {}

@@ -135,10 +135,9 @@ mod tests {
     use super::*;
 
     fn limit(requests: u32, period: Duration) -> RateLimit {
-        let (name, of) = ("shop/limit".to_owned(), Match::default());
         RateLimit {
-            name,
-            of,
+            name: "shop/limit".to_owned(),
+            of: Match::default(),
             networks: Vec::new(),
             per_headers: Vec::new(),
             per_address: false,
@@ -150,7 +149,8 @@ mod tests {
 
     #[test]
     fn each_period_lets_as_many_through_as_the_limit_says() {
-        let (limiter, limit) = (RateLimiter::default(), limit(3, Duration::from_secs(1)));
+        let limiter = RateLimiter::default();
+        let limit = limit(3, Duration::from_secs(1));
         let start = Instant::now();
         let passed = |millis: u64| {
             let now = start + Duration::from_millis(millis);
@@ -163,8 +163,10 @@ mod tests {
 
     #[test]
     fn a_request_refused_by_one_limit_counts_for_no_other() {
-        let (limiter, now) = (RateLimiter::default(), Instant::now());
-        let (narrow, wide) = (limit(1, Duration::from_secs(1)), limit(2, Duration::from_secs(1)));
+        let limiter = RateLimiter::default();
+        let now = Instant::now();
+        let narrow = limit(1, Duration::from_secs(1));
+        let wide = limit(2, Duration::from_secs(1));
         assert_eq!(limiter.take(&[(1, &narrow), (2, &wide)], now), Ok(()));
         assert!(limiter.take(&[(1, &narrow), (2, &wide)], now).is_err());
         assert_eq!(limiter.take(&[(2, &wide)], now), Ok(()));
@@ -172,7 +174,9 @@ mod tests {
 
     #[test]
     fn countless_clients_share_a_count() {
-        let (limiter, limit, now) = (RateLimiter::default(), limit(1, Duration::from_secs(1)), Instant::now());
+        let limiter = RateLimiter::default();
+        let limit = limit(1, Duration::from_secs(1));
+        let now = Instant::now();
         let passed =
             |now| (1..=2 * COUNTS_MAX as u64).filter(|key| limiter.take(&[(*key, &limit)], now).is_ok()).count();
         assert_eq!(passed(now), COUNTS_MAX + 1);
@@ -182,7 +186,9 @@ mod tests {
 
     #[test]
     fn the_counts_of_one_namespace_take_no_place_from_another() {
-        let (limiter, own, now) = (RateLimiter::default(), limit(1, Duration::from_secs(60)), Instant::now());
+        let limiter = RateLimiter::default();
+        let own = limit(1, Duration::from_secs(60));
+        let now = Instant::now();
         let other = RateLimit { name: "other/limit".to_owned(), ..own.clone() };
         let passed = |limit, keys: u64| (0..keys).filter(|key| limiter.take(&[(*key, limit)], now).is_ok()).count();
         passed(&other, 2 * COUNTS_MAX as u64);

@@ -54,7 +54,8 @@ impl DataPlane {
     /// Sends spans to the collector until `ended`, and then flushes the remaining ones.
     pub async fn export_spans(&self, ended: impl Future<Output = ()>) {
         let spans = self.telemetry().spans();
-        let (mut batch, mut pause) = (Vec::new(), PAUSE_MIN);
+        let mut batch = Vec::new();
+        let mut pause = PAUSE_MIN;
         let exporting = async {
             loop {
                 if batch.is_empty() {
@@ -99,7 +100,8 @@ impl DataPlane {
 async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), SpanExportError> {
     let settings = plane.telemetry().settings();
     let Some(tracing) = &settings.tracing else { return Ok(()) };
-    let (collector, deadline) = (&tracing.collector, Instant::now() + ANSWER_WITHIN);
+    let collector = &tracing.collector;
+    let deadline = Instant::now() + ANSWER_WITHIN;
     let message = encode_spans(plane, spans);
     let (path, kind, body) = if collector.is_grpc {
         let path = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
@@ -142,8 +144,8 @@ fn encode_spans(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
     ];
     let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
     let resource = Resource { attributes: attributes.map(|(key, value)| text_of(key, value)).collect() };
-    let (name, version) = ("isthmus".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
-    let scope = Some(InstrumentationScope { name, version });
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    let scope = Some(InstrumentationScope { name: "isthmus".to_owned(), version });
     let scope_spans = vec![ScopeSpans { scope, spans: spans.iter().map(|span| span.to_vec()).collect() }];
     let resource_spans = vec![ResourceSpans { resource: Some(resource), scope_spans }];
     ExportTraceServiceRequest { resource_spans }.encode_to_vec().into()

@@ -90,7 +90,8 @@ impl StatusListener {
         let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
-            let (connection, pending) = (serve_connection(status.clone(), stream), entry.mark_pending());
+            let connection = serve_connection(status.clone(), stream);
+            let pending = entry.mark_pending();
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
                 tokio::select! {
                     () = connection => {}
@@ -106,7 +107,8 @@ impl StatusListener {
 async fn serve_connection(status: Arc<StatusContext>, stream: TcpStream) {
     let turn = Arc::new(ScrapePermit::new());
     let answer = |request: Request<RequestBody>| -> Answering {
-        let (status, turn) = (status.clone(), turn.clone());
+        let status = status.clone();
+        let turn = turn.clone();
         Box::pin(async move { status.handle_request(&request, &turn).await })
     };
     let drain = CancellationToken::new();
@@ -236,7 +238,8 @@ mod tests {
     #[tokio::test]
     async fn readiness_follows_view_certificate_and_drain() {
         let (agent, watched) = watch::channel(state(0));
-        let (draining, shutdown) = (CancellationToken::new(), CancellationToken::new());
+        let draining = CancellationToken::new();
+        let shutdown = CancellationToken::new();
         let mut registry = Registry::default();
         let metrics = Arc::new(Metrics::register(&mut registry));
         let bound = StatusListener::bind(

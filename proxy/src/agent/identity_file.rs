@@ -45,7 +45,8 @@ pub(super) async fn save_changes(identity: LiveIdentity, path: PathBuf, changed:
     let mut failed_before = false;
     loop {
         changed.notified().await;
-        let (identity, path) = (identity.clone(), path.clone());
+        let identity = identity.clone();
+        let path = path.clone();
         // fsync may block for long, and this thread also serves requests.
         let saved: Result<Result<(), IdentityError>, _> =
             tokio::task::spawn_blocking(move || identity.save(&path)).await;

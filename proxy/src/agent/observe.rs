@@ -70,13 +70,15 @@ async fn send_reports(
     comparisons: &Comparisons,
     dry_runs: &watch::Sender<DryRunRequest>,
 ) -> Result<(), Status> {
-    let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
+    let (outbox, reports) = mpsc::channel(1);
+    let (answers, mut answered) = mpsc::channel(1);
     let first =
         Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: unix_millis(), ..Report::default() };
     // This does not block: the channel has room for one message.
     let _ = outbox.send(first).await;
     let mut instructions = client.observe(ReceiverStream::new(reports)).await?.into_inner();
-    let (mut interval, mut reported) = (REPORT_INTERVAL, Instant::now());
+    let mut interval = REPORT_INTERVAL;
+    let mut reported = Instant::now();
     let mut plugins = metrics.plugins.states();
     plugins.mark_changed();
     let mut has_news = false;
@@ -113,7 +115,10 @@ async fn send_reports(
             () = comparisons.wait_for_reports(), if !has_news => has_news = true,
             () = metrics.skip_notices.wait(), if !has_news => has_news = true,
             // Delay the report after dialing another cluster, because a call is counted only when it ends.
-            () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => (has_news, reported) = (true, Instant::now()),
+            () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => {
+                has_news = true;
+                reported = Instant::now();
+            }
             () = sleep_until(reported + pause) => {
                 has_news = false;
                 let (covers, calls) = metrics.pairs.take_calls();

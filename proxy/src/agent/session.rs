@@ -103,7 +103,8 @@ pub(super) async fn run(
     session.agent.limits.reattach();
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
     let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
-        let (metrics, dry_runs) = (session.agent.metrics.clone(), session.agent.dry_runs.clone());
+        let metrics = session.agent.metrics.clone();
+        let dry_runs = session.agent.dry_runs.clone();
         let observing = observe::keep_stream_open(
             client,
             welcome.observe_ticket,
@@ -168,7 +169,8 @@ impl AgentSession<'_> {
     async fn next_event(&mut self, incoming: &mut Streaming<FromGateway>) -> Result<SessionEvent, AgentSessionError> {
         let renewable = self.requested.is_none();
         let certificate_due = self.requested.as_ref().map_or_else(Instant::now, |(_, until)| *until);
-        let (mut questions, mut clients) = (Vec::new(), Vec::new());
+        let mut questions = Vec::new();
+        let mut clients = Vec::new();
         let has_room = self.waiting.len() < WAITING_LEN_MAX;
         Ok(tokio::select! {
             message = next_message(incoming) => SessionEvent::Gateway(Box::new(message?)),

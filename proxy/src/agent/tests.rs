@@ -31,8 +31,14 @@ fn name(text: &str) -> ServiceName {
 fn service(text: &str) -> Arc<Service> {
     let port = ServicePort { name: None, port: 80, protocol: AppProtocol::Http };
     let endpoints = Arc::from([]);
-    let (vip, federated, exported_here) = (None, true, false);
-    Arc::new(Service { vip, ports: vec![port], federated, exported_here, endpoints, ..Service::new(name(text)) })
+    Arc::new(Service {
+        vip: None,
+        ports: vec![port],
+        federated: true,
+        exported_here: false,
+        endpoints,
+        ..Service::new(name(text))
+    })
 }
 
 /// Returns a gateway's view with the roots and these services.

@@ -83,11 +83,15 @@ impl ViewTracker {
                 if (&next.roots, &next.denied) != (&known.roots, &known.denied) {
                     warn!(told = ?next.epoch, known = ?known.epoch, "the gateway tells older roots or denials: the later ones stay");
                 }
-                (next.roots, next.denied, next.epoch) = (known.roots.clone(), known.denied.clone(), known.epoch);
+                next.roots = known.roots.clone();
+                next.denied = known.denied.clone();
+                next.epoch = known.epoch;
                 Ok(None)
             }
             _ => {
-                let (roots, denied, epoch) = (next.roots.clone(), next.denied.clone(), next.epoch);
+                let roots = next.roots.clone();
+                let denied = next.denied.clone();
+                let epoch = next.epoch;
                 let bundle = bundle.with_denied(denied.clone());
                 self.trusted = Some(TrustedRoots { roots, denied, epoch });
                 Ok(Some(bundle))
@@ -211,7 +215,8 @@ mod tests {
 
     #[test]
     fn generations_grow_over_streams_whatever_the_gateway_counts() {
-        let (mut views, questions) = (ViewTracker::new(site()), Questions::default());
+        let mut views = ViewTracker::new(site());
+        let questions = Questions::default();
         let mut published = Vec::new();
         for generation in [90, 2, 2] {
             views.reset_for_stream(site());
@@ -223,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_new_streams_view_is_held_back_until_it_covers_the_subscriptions() {
-        let (mut views, mut questions) = (ViewTracker::new(site()), Questions::default());
+        let mut views = ViewTracker::new(site());
+        let mut questions = Questions::default();
         questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
         assert_eq!(views.view_to_publish(&questions, true), None, "nothing without roots");
         views.apply_update(roots(1)).expect("valid");
@@ -238,7 +244,8 @@ mod tests {
 
     #[test]
     fn an_incomplete_view_is_published_after_the_time_limit() {
-        let (mut views, mut questions) = (ViewTracker::new(site()), Questions::default());
+        let mut views = ViewTracker::new(site());
+        let mut questions = Questions::default();
         questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
         views.apply_update(roots(1)).expect("valid");
         assert!(views.view_to_publish(&questions, true).is_some());
@@ -254,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_lagging_gateway_does_not_restore_denied_keys() {
-        let (mut views, questions) = (ViewTracker::new(site()), Questions::default());
+        let mut views = ViewTracker::new(site());
+        let questions = Questions::default();
         assert!(views.apply_update(denials(2, 0, 9)).expect("valid").is_some());
         // The next gateway does not know of the second revocation.
         views.reset_for_stream(site());

@@ -16,17 +16,20 @@ pub(super) fn other_family_address(all: &str, own: Option<IpAddr>) -> Result<Opt
 
 pub(super) fn read_health_check(section: &mut ConfigSection<'_>) -> Option<AppHealthCheck> {
     let port = section.required("port", number);
-    let (path, grpc) = (section.value("path", text), section.value("grpc", text));
+    let path = section.value("path", text);
+    let grpc = section.value("grpc", text);
     let headers = section.pairs("headers");
     Some(AppHealthCheck { port: port?, path, grpc, headers })
 }
 
 pub(super) fn read_application_metrics(section: &mut ConfigSection<'_>) -> Option<ApplicationMetrics> {
-    let (port, path) = (section.required("port", number), section.required("path", text));
+    let port = section.required("port", number);
+    let path = section.required("path", text);
     Some(ApplicationMetrics { port: port?, path: path? })
 }
 
 pub(super) fn read_redirect_test(section: &mut ConfigSection<'_>) -> Option<RedirectTest> {
-    let (to, required) = (section.required("to", text), section.required("required", str::parse));
+    let to = section.required("to", text);
+    let required = section.required("required", str::parse);
     Some(RedirectTest { to: to?, required: required? })
 }

@@ -291,7 +291,8 @@ impl HttpBody for Body {
             // End with UNAVAILABLE trailers, because the gRPC client would report a reset as INTERNAL. A body with a
             // declared length cannot end early this way.
             if flow.is_grpc && error.is_connection_loss() && content.size_hint().exact().is_none() {
-                (*content, frame) = (BodyContent::Empty, Some(Ok(Frame::trailers(grpc::connection_lost_trailers()))));
+                *content = BodyContent::Empty;
+                frame = Some(Ok(Frame::trailers(grpc::connection_lost_trailers())));
             }
         }
         // Servers stop reading after the announced length.

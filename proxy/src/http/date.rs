@@ -16,7 +16,8 @@ pub(super) fn now() -> HeaderValue {
     LAST.with_borrow_mut(|(last, value)| {
         if *last != second {
             let text = httpdate::fmt_http_date(now);
-            (*last, *value) = (second, HeaderValue::try_from(text).expect("a date is visible ASCII"));
+            *last = second;
+            *value = HeaderValue::try_from(text).expect("a date is visible ASCII");
         }
         value.clone()
     })

@@ -364,7 +364,10 @@ fn is_trace_parent(text: &[u8]) -> bool {
         let hex = |byte: &u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(byte);
         fields.next().filter(|field| field.len() == length && field.iter().all(hex))
     };
-    let (version, trace, parent, flags) = (field(2), field(32), field(16), field(2));
+    let version = field(2);
+    let trace = field(32);
+    let parent = field(16);
+    let flags = field(2);
     let named = |id: Option<&[u8]>| id.is_some_and(|id| id.iter().any(|digit| *digit != b'0'));
     let known = match version {
         Some(b"ff") | None => false,

@@ -41,7 +41,8 @@ pub(crate) enum MessageError {
 /// When the message is compressed, or longer than `len_max`.
 pub(crate) fn next_message(input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, MessageError> {
     let Some((mut prefix, rest)) = input.split_at_checked(PREFIX_LEN) else { return Ok(None) };
-    let (is_compressed, length) = (prefix.get_u8(), prefix.get_u32() as usize);
+    let is_compressed = prefix.get_u8();
+    let length = prefix.get_u32() as usize;
     if is_compressed != 0 {
         return Err(MessageError::Compressed);
     }

@@ -49,7 +49,8 @@ pub(crate) struct GrpcWebTranslation {
 impl GrpcWebTranslation {
     /// Returns the translation for a request with these headers, if it is one of gRPC-Web.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
-        let (sends_text, accept) = (begins(headers.get(CONTENT_TYPE), TEXT), headers.get(ACCEPT));
+        let sends_text = begins(headers.get(CONTENT_TYPE), TEXT);
+        let accept = headers.get(ACCEPT);
         let wants_text = if begins(accept, WEB) { begins(accept, TEXT) } else { sends_text };
         is_grpc_web(headers).then_some(Self { sends_text, wants_text })
     }

@@ -42,7 +42,8 @@ impl Interims {
     fn add(&self, mut response: Response<()>) {
         strip(response.headers_mut());
         let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-        let (mut passing, now) = (self.lock(), Instant::now());
+        let mut passing = self.lock();
+        let now = Instant::now();
         let used_until = passing.budget_spent_until.map_or(now, |until| until.max(now));
         if used_until < now + BURST {
             passing.budget_spent_until =

@@ -345,7 +345,9 @@ impl Replay {
             Self::Whole(bytes, Some(trailers)) => Body::with_trailers(bytes.clone(), trailers.clone()),
             Self::Streamed(source) => {
                 let mut state = source.state.lock();
-                (state.attempt, state.is_lent, state.kept.given) = (state.attempt + 1, true, 0);
+                state.attempt += 1;
+                state.is_lent = true;
+                state.kept.given = 0;
                 // The values of an earlier attempt, whose body may not have been dropped yet.
                 let held = take(&mut state.held);
                 let attempt = state.attempt;

@@ -44,7 +44,8 @@ impl HeaderCase {
 
     /// Returns a function that spells a message's names. It is fastest if they come in their original order.
     pub(super) fn of<'a>(extensions: &'a Extensions) -> impl FnMut(&'a HeaderName) -> &'a [u8] {
-        let (all, mut next) = (extensions.get().map_or(&[][..], |Self(all)| all), 0);
+        let all = extensions.get().map_or(&[][..], |Self(all)| all);
+        let mut next = 0;
         move |name| {
             let name = name.as_str().as_bytes();
             let is_at = |at: &usize| {
@@ -80,7 +81,9 @@ mod tests {
 
     #[test]
     fn names_keep_their_spelling_in_any_order_and_others_stay_in_lower_case() {
-        let (mut sent, mut headers, mut received) = (Extensions::new(), HeaderMap::new(), Extensions::new());
+        let mut sent = Extensions::new();
+        let mut headers = HeaderMap::new();
+        let mut received = Extensions::new();
         HeaderCase::note(["Host", "accept", "SOAPAction", "X-Action"].into_iter().map(str::as_bytes), &mut sent);
         HeaderCase::send(sent.remove(), &mut headers);
         received.insert(HeaderCase::take(&mut headers).expect("sent"));

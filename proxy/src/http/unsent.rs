@@ -88,7 +88,8 @@ pub(super) fn send_on(mut rest: impl Rest) -> ResponseGuard {
             () = poll_fn(|cx| rest.poll_sent(cx)) => return,
             _ = answered => {}
         }
-        let (mut before, mut silent) = (rest.progress(), 0);
+        let mut before = rest.progress();
+        let mut silent = 0;
         while timeout(STUCK_AFTER, poll_fn(|cx| rest.poll_sent(cx))).await.is_err() {
             let progress = rest.progress();
             silent = if progress.frames == before.frames { silent + 1 } else { 0 };

@@ -252,7 +252,8 @@ pub fn to_http1<B>(request: &mut Request<B>) {
 /// server's response from a cached one (RFC 6455 §1.3). Hexadecimal digits are valid base64; the last character holds
 /// the last two bits.
 fn key() -> String {
-    let (first, rest) = (RandomState::new().hash_one(0), RandomState::new().hash_one(1) >> 44);
+    let first = RandomState::new().hash_one(0);
+    let rest = RandomState::new().hash_one(1) >> 44;
     format!("{first:016x}{rest:05x}A==")
 }
 

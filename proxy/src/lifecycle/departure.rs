@@ -33,7 +33,8 @@ impl DataPlane {
         if is_balanced && before == InstanceHealth::Unready {
             return Some(Box::pin(ready(())));
         }
-        let (mut views, service) = (self.watch_view(), service.clone());
+        let mut views = self.watch_view();
+        let service = service.clone();
         Some(Box::pin(async move {
             let has_left = |view: &Arc<View>| {
                 InstanceHealth::for_instance(view, &service, address)

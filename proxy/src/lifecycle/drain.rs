@@ -93,7 +93,8 @@ impl SessionDrain {
     }
 
     fn record_changes(&self, last: &Arc<View>, next: &View, address: IpAddr) {
-        let (mut come, mut gone) = (Vec::new(), Vec::new());
+        let mut come = Vec::new();
+        let mut gone = Vec::new();
         for item in last.services.diff(&next.services) {
             let (name, was, is) = match item {
                 DiffItem::Add(name, is) => (name, None, Some(is)),
@@ -230,7 +231,8 @@ impl DataPlane {
         });
         // A sidecar whose workload has left all services has already ended its sessions.
         let Some((endpoint, service)) = endpoint else { return true };
-        let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
+        let destination = Upstream::Local(endpoint);
+        let key = UpstreamKey::Local(sidecar);
         let notifying = async {
             let callee = SessionTarget { destination: &destination, key: &key, service: &service, site: &view.site };
             let lease = self.sessions().lease_stream(callee, &StallSignal::default()).await;

@@ -64,7 +64,8 @@ impl MoveOffers {
         let Ok(Ok(_)) = read else { return };
         // This checks the certificate against the present denylist.
         let session = plane.identity().peer(tls.get_ref().1).and_then(|peer| {
-            let (mut offers, key) = (self.lock(), sha256(&secret));
+            let mut offers = self.lock();
+            let key = sha256(&secret);
             offers.get(&key).filter(|(caller, _)| caller == peer.id())?;
             offers.remove(&key)
         });
@@ -76,7 +77,8 @@ impl MoveOffers {
 
     /// Offers to move the session, and returns the caller's new connection. `None` if the offer expires.
     async fn offer_move(&self, caller: &SpiffeId, sidecar: SidecarId, signals: &mut Signals) -> Option<Continuation> {
-        let (secret, (redeem, mut redeemed)) = (random_digest().ok()?.0, oneshot::channel());
+        let secret = random_digest().ok()?.0;
+        let (redeem, mut redeemed) = oneshot::channel();
         let open = OfferGuard(self, sha256(&secret));
         self.lock().insert(open.1, (caller.clone(), redeem));
         let ends = Instant::now() + MOVE_TIMEOUT;

@@ -59,8 +59,10 @@ impl Listener {
         accepted: AcceptedConnection,
     ) {
         let AcceptedConnection { stream, peer, life, permit } = accepted;
-        let (view, flow) = (plane.view(), FlowTuple::new(peer, original));
-        let (is_restricted, rules) = (self.is_restricted(&view), view.outside.rules_at(original.port()));
+        let view = plane.view();
+        let flow = FlowTuple::new(peer, original);
+        let is_restricted = self.is_restricted(&view);
+        let rules = view.outside.rules_at(original.port());
         let addresses = [original];
         let as_it_is = |call: Option<ExternalCall>| {
             let called = call.map_or(CalledDestination::Passthrough, |call| CalledDestination::External(call.name()));
@@ -68,7 +70,8 @@ impl Listener {
         };
         // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that
         // speaks first.
-        let (is_listed, is_free) = (view.outside.has_port(original.port()), !is_restricted && rules.is_none());
+        let is_listed = view.outside.has_port(original.port());
+        let is_free = !is_restricted && rules.is_none();
         let may_pass = (is_restricted && self.is_instance(&plane, &view, original))
             || (is_free && (!is_listed || OPAQUE_PORTS.contains(&original.port())));
         let at_address =
@@ -85,10 +88,8 @@ impl Listener {
         let opening = open(&plane, stream, original, is_restricted, rules);
         let Some(Ok(opening)) = connection.while_detecting(opening).await else { return };
         let SniffedConnection { protocol, is_tls, named, found, stream } = opening;
-        let (is_for_proxy, is_nameless) = (
-            named.is_none() && protocol == DownstreamProtocol::Http1,
-            named.is_none() && protocol == DownstreamProtocol::Bytes,
-        );
+        let is_for_proxy = named.is_none() && protocol == DownstreamProtocol::Http1;
+        let is_nameless = named.is_none() && protocol == DownstreamProtocol::Bytes;
         let mut call =
             found.map_or_else(|| resolve::resolve_redirected(&plane.view(), named, original, is_restricted), Ok);
         if call.is_err() && is_nameless && !is_free {
@@ -137,7 +138,9 @@ impl Listener {
         is_tls: bool,
         stream: BoxedStream,
     ) -> Result<(), Error> {
-        let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
+        let plane = &connection.plane;
+        let entry = call.entry.clone();
+        let port = call.port.number;
         self.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
         if let Some(rule) = entry.routes.find_connection_rule(port, is_tls.then_some(call.host.as_str())) {
             let backend = route::pick_backend(plane, rule)?;
@@ -185,7 +188,8 @@ async fn open(
     rules: Option<bool>,
 ) -> io::Result<SniffedConnection> {
     // If only metrics need the host, the connection waits neither for DNS nor for a slow client.
-    let (needs_host, takes_requests) = (is_restricted || rules.is_some(), rules == Some(true));
+    let needs_host = is_restricted || rules.is_some();
+    let takes_requests = rules == Some(true);
     let mut detector = Detector::default();
     detector.client_first(&mut stream).await?;
     let mut found = None;
@@ -204,7 +208,8 @@ async fn open(
         detector.client_only(&mut stream).await?;
     }
     let Detected { protocol, read, .. } = detector.into_detected();
-    let (is_tls, port) = (is_tls(&read), original.port());
+    let is_tls = is_tls(&read);
+    let port = original.port();
     if protocol == DownstreamProtocol::Http1 {
         let (read, named) = timeout(HEAD_WITHIN, first_host(read, &mut stream)).await??;
         return Ok(SniffedConnection { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(read, stream)) });
@@ -218,7 +223,8 @@ async fn open(
 /// Reads the head of the first request. Returns the bytes, and its `Host`, unless it is meant for a proxy at that
 /// address.
 async fn first_host(read: Bytes, stream: &mut TcpStream) -> io::Result<(Bytes, Option<Authority>)> {
-    let (mut head, mut searched) = (BytesMut::from(read), 0_usize);
+    let mut head = BytesMut::from(read);
+    let mut searched = 0_usize;
     while !head[searched.saturating_sub(2)..].windows(2).any(|two| two == b"\n\r" || two == b"\n\n") {
         searched = head.len();
         if searched > HEAD_BYTES_MAX || stream.read_buf(&mut head).await? == 0 {

@@ -58,7 +58,8 @@ impl Listener {
                         ingress: IngressHandshake::default(),
                     });
                 };
-                let (bytes, chosen) = (Some(chain.routes.clone()), Some((chain.name.clone(), chain.tls.clone())));
+                let bytes = Some(chain.routes.clone());
+                let chosen = Some((chain.name.clone(), chain.tls.clone()));
                 match chain.protocol {
                     ListenerProtocol::Http => (None, None, None),
                     ListenerProtocol::Https if !passes(&chain.routes) => {
@@ -106,7 +107,8 @@ impl Listener {
         else {
             return tracing::debug!(%client, port = self.port(), "no listener with a certificate takes a connection: closed");
         };
-        let (stream, permit) = (Prefixed::new(preface.rest(), stream), Arc::new(permit));
+        let stream = Prefixed::new(preface.rest(), stream);
+        let permit = Arc::new(permit);
         let connection = |ingress: IngressHandshake| {
             let scope = ConnectionScope::Routes(Arc::new(ingress));
             self.clone().new_connection(plane.clone(), DownstreamPeer::Address(client), scope, life, permit.clone())

@@ -40,7 +40,8 @@ pub(super) async fn serve(
         preface.rest()
     };
     let Some(read) = connection.while_pending(opening).await else { return };
-    let (is_istio, stream) = (offers_istio(&read), Prefixed::new(read, stream));
+    let is_istio = offers_istio(&read);
+    let stream = Prefixed::new(read, stream);
     let stream = if is_istio {
         Box::pin(accept(&istiod, &mut connection, stream)).await
     } else {
@@ -69,13 +70,15 @@ fn offers_istio(mut read: &[u8]) -> bool {
 
 /// Completes the handshake, and makes its client the peer of `connection`.
 async fn accept(istiod: &Istiod, connection: &mut Connection, stream: Prefixed<TcpStream>) -> Option<BoxedStream> {
-    let (metrics, address) = (connection.plane.metrics(), stream.get_ref().peer_addr().ok()?.ip().to_canonical());
+    let metrics = connection.plane.metrics();
+    let address = stream.get_ref().peer_addr().ok()?.ip().to_canonical();
     let refuse = |error: &dyn std::error::Error| {
         tracing::debug!(%address, %error, "a client with a sidecar of Istio is refused");
         metrics.count_failed_handshake(FailureReason::Identity);
     };
     let credentials = istiod.credentials().inspect_err(|error| refuse(error)).ok()?;
-    let (tls, pending) = (TlsAcceptor::from(credentials.server_config()), connection.permit.as_ref()?.mark_pending());
+    let tls = TlsAcceptor::from(credentials.server_config());
+    let pending = connection.permit.as_ref()?.mark_pending();
     let stream = handshake::accept(&tls, stream, pending, metrics).await?;
     let workload = credentials.client(stream.get_ref().1).inspect_err(|error| refuse(error)).ok()?;
     let id = SpiffeId::workload(connection.plane.view().site.trust_domain(), workload);

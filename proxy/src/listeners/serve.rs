@@ -101,7 +101,9 @@ impl Listener {
                 connection.serve_http(Box::new(stream))
             }
             ListenerRole::Service { name, port, extent } => {
-                let (name, port, extent) = (name.clone(), *port, *extent);
+                let name = name.clone();
+                let port = *port;
+                let extent = *extent;
                 Box::pin(async move {
                     let found = match extent {
                         Extent::Instance(address) => {
@@ -148,7 +150,8 @@ impl Listener {
             && Box::pin(plane.neighbours().may_have_sidecar((original.ip(), INBOUND_PORT).into(), accepted.peer.ip()))
                 .await
         {
-            (found, is_in_mesh) = (plane.find_address(original, ANSWER_WITHIN).await, true);
+            found = plane.find_address(original, ANSWER_WITHIN).await;
+            is_in_mesh = true;
         }
         match found {
             Lookup::Service(service, port) => {
@@ -206,8 +209,8 @@ impl Listener {
         let promised = workload
             .addresses()
             .find_map(|address| view.declared_http_protocol(SocketAddr::new(address, original.port()), None));
-        let (application, protocol) =
-            (SocketAddr::new(workload.application, original.port()), promised.unwrap_or(protocol));
+        let application = SocketAddr::new(workload.application, original.port());
+        let protocol = promised.unwrap_or(protocol);
         let Workload { address, other_address, .. } = workload;
         let target = Arc::new(ApplicationPort { services, address, other_address, application, protocol });
         let peer = DownstreamPeer::Address(peer.ip().to_canonical());
@@ -229,7 +232,8 @@ impl Listener {
             () = life.close_pending.cancelled() => return,
         };
         let Some(tls) = handshake else { return };
-        let (site, permit) = (InboundTarget::Workload(workload), Some(Arc::new(permit)));
+        let site = InboundTarget::Workload(workload);
+        let permit = Some(Arc::new(permit));
         let source = peer.ip().to_canonical();
         let serving = async move {
             let tune = |tls: &TlsStream<Movable<TcpStream>>| {
@@ -279,14 +283,19 @@ impl Listener {
         permit: Option<Arc<ConnectionPermit>>,
         address: SocketAddr,
     ) {
-        let (drain, ending, source) = (life.drain.clone(), session.clone(), address.ip().to_canonical());
+        let drain = life.drain.clone();
+        let ending = session.clone();
+        let source = address.ip().to_canonical();
         let is_elsewhere = is_from_other_cluster(&session, &plane);
-        let (listener, own, view_of) = (self.clone(), plane.identity().id(), plane.clone());
+        let listener = self.clone();
+        let own = plane.identity().id();
+        let view_of = plane.clone();
         let ends = async move {
             let leaving = async {
                 match site {
                     InboundTarget::Workload(workload) if is_elsewhere => {
-                        let (service, selection) = (&ending.service, ending.selection.as_ref());
+                        let service = &ending.service;
+                        let selection = ending.selection.as_ref();
                         tokio::select! {
                             () = listener.drain.wait_for_drain(service, selection, source) => {}
                             () = belongs_elsewhere(&view_of, service, selection, workload.address) => {}
@@ -301,7 +310,8 @@ impl Listener {
                 () = leaving => {}
             }
         };
-        let (listener, peer) = (self.clone(), session.clone());
+        let listener = self.clone();
+        let peer = session.clone();
         let connection = Arc::new(self.new_connection(
             plane,
             DownstreamPeer::Mesh(source),

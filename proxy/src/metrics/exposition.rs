@@ -74,7 +74,8 @@ fn classic(text: &str) -> Result<String, fmt::Error> {
 
 /// Writes the series of all pairs, without the metrics and labels that the telemetry settings remove.
 fn pairs(metrics: &Metrics, has_exemplars: bool, text: &mut String) -> fmt::Result {
-    let (pairs, settings) = (metrics.pairs.current(), metrics.telemetry.settings());
+    let pairs = metrics.pairs.current();
+    let settings = metrics.telemetry.settings();
     let (connections, requests): (Vec<_>, Vec<_>) =
         pairs.iter().partition(|pair| pair.key.protocol == CallProtocol::Tcp);
     if !requests.is_empty() {
@@ -159,7 +160,8 @@ impl<const BOUNDS: usize> MetricSeries<'_, Distribution<BOUNDS>> {
         self.write(help, "histogram", text, |distribution, metric, labels, text| {
             let Distribution { within, above, sum, exemplar } = distribution;
             let mut exemplar = exemplar.as_ref().filter(|_| has_exemplars);
-            let (mut count, comma) = (0, if labels.is_empty() { "" } else { "," });
+            let mut count = 0;
+            let comma = if labels.is_empty() { "" } else { "," };
             for (bound, number) in bounds.iter().chain([&f64::INFINITY]).zip(within.iter().chain([above])) {
                 count += number;
                 match bound.is_finite() {
@@ -276,7 +278,8 @@ fn labels(key: &PairKey) -> MetricLabels<'_> {
     let (host, name, namespace): (Cow<'_, str>, &str, &str) = match service {
         CalledDestination::Unknown => (UNKNOWN.into(), UNKNOWN, UNKNOWN),
         CalledDestination::Service(service) => {
-            let (name, namespace) = (service.name.as_str(), service.namespace.as_str());
+            let name = service.name.as_str();
+            let namespace = service.namespace.as_str();
             (format!("{name}.{namespace}.svc.cluster.local").into(), name, namespace)
         }
         CalledDestination::External(host) => (host.as_ref().into(), host, UNKNOWN),

@@ -154,7 +154,8 @@ impl Lifetime {
 impl Tasks {
     /// No tasks yet. `drain` asks them to finish.
     pub(crate) fn new(drain: CancellationToken) -> Self {
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         Self {
             _stop: stop.clone().drop_guard(),
             life: Lifetime { drain, close_pending: CancellationToken::new(), stop, tasks },

@@ -173,7 +173,8 @@ fn parse_single_name(extension: &[u8]) -> Result<String, ClientHelloError> {
     if list.is_empty() {
         return Err(ClientHelloError::NotOneName);
     }
-    let (kind, name) = (list.u8()?, list.read_u16_prefixed()?);
+    let kind = list.u8()?;
+    let name = list.read_u16_prefixed()?;
     if kind != NAME_TYPE_HOST || !list.is_empty() {
         return Err(ClientHelloError::NotOneName);
     }

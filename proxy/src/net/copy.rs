@@ -69,7 +69,9 @@ pub(crate) async fn copy(
     if let Some(socket) = client.socket().filter(|_| idle.is_none()) {
         set_user_timeout(socket, Duration::ZERO);
     }
-    let (moved, broken, is_probe_due) = (ProgressCounter::default(), Notify::new(), AtomicBool::new(false));
+    let moved = ProgressCounter::default();
+    let broken = Notify::new();
+    let is_probe_due = AtomicBool::new(false);
     let lane = |direction: usize| {
         CopyDirection::new(moved.clone(), counters.map(|counters| counters.map(|both| &both[direction])))
     };
@@ -193,11 +195,13 @@ impl ProgressCounter {
 
     /// Resolves after `idle` without progress, with a delay of up to `idle / 8`.
     pub(crate) async fn stalled(&self, idle: Duration) {
-        let (mut seen, mut unchanged) = (self.0.load(Ordering::Relaxed), 0);
+        let mut seen = self.0.load(Ordering::Relaxed);
+        let mut unchanged = 0;
         while unchanged < CHECKS_PER_TIMEOUT {
             tokio::time::sleep(idle / CHECKS_PER_TIMEOUT).await;
             let now = self.0.load(Ordering::Relaxed);
-            (seen, unchanged) = (now, if now == seen { unchanged + 1 } else { 0 });
+            unchanged = if now == seen { unchanged + 1 } else { 0 };
+            seen = now;
         }
     }
 }

@@ -85,8 +85,16 @@ impl ConnectionLimit {
     /// A limit without connections; `open` is the gauge of admitted ones.
     #[must_use]
     pub fn new(limits: ListenerLimits, open: Gauge) -> Self {
-        let (counts, queues, next) = (Mutex::default(), Mutex::default(), AtomicU64::new(0));
-        let state = LimiterState { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() };
+        let next = AtomicU64::new(0);
+        let state = LimiterState {
+            limits,
+            open,
+            counts: Mutex::default(),
+            queues: Mutex::default(),
+            next,
+            left: Notify::new(),
+            logged: Mutex::default(),
+        };
         Self { state: Arc::new(state), shares: None }
     }
 
@@ -512,14 +520,16 @@ mod tests {
 
     #[tokio::test]
     async fn pending_connection_with_received_data_is_not_evicted_by_a_burst() {
-        let ((gate, _), listener) = (gate(), std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
+        let (gate, _) = gate();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
         let entry = gate.try_admit(ip(1)).expect("room");
         let mut client = std::net::TcpStream::connect(listener.local_addr().expect("bound")).expect("connected");
         std::io::Write::write_all(&mut client, b"GET").expect("written");
         let (accepted, _) = listener.accept().expect("accepted");
         accepted.set_nonblocking(true).expect("set");
         let accepted = tokio::net::TcpStream::from_std(accepted).expect("registered");
-        let ([oldest, silent, ..], stop) = ([(); 4].map(|()| entry.mark_pending()), CancellationToken::new());
+        let [oldest, silent, ..] = [(); 4].map(|()| entry.mark_pending());
+        let stop = CancellationToken::new();
         assert!(oldest.wait_or_evict(accepted.readable(), &stop, || ()).await.is_some());
         assert!(silent.wait_or_evict(std::future::pending::<()>(), &stop, || ()).await.is_none());
     }
@@ -527,8 +537,11 @@ mod tests {
     #[test]
     fn per_source_pending_limit_evicts_oldest_connection_of_that_source() {
         let (gate, _) = gate();
-        let (one, other) = (gate.try_admit(ip(1)).expect("room"), gate.try_admit(ip(2)).expect("room"));
-        let (first, second, neighbour) = (one.mark_pending(), one.mark_pending(), other.mark_pending());
+        let one = gate.try_admit(ip(1)).expect("room");
+        let other = gate.try_admit(ip(2)).expect("room");
+        let first = one.mark_pending();
+        let second = one.mark_pending();
+        let neighbour = other.mark_pending();
         let third = one.mark_pending();
         assert!(first.displaced.is_cancelled());
         assert!(!second.displaced.is_cancelled() && !neighbour.displaced.is_cancelled());
@@ -564,7 +577,9 @@ mod tests {
     fn total_pending_limit_evicts_from_source_with_most_connections() {
         let (gate, _) = gate();
         let [one, other, newcomer] = [1, 2, 3].map(|host| gate.try_admit(ip(host)).expect("room"));
-        let (single, first, second) = (other.mark_pending(), one.mark_pending(), one.mark_pending());
+        let single = other.mark_pending();
+        let first = one.mark_pending();
+        let second = one.mark_pending();
         let third = newcomer.mark_pending();
         assert!(first.displaced.is_cancelled(), "not the oldest of all, which is somebody else's only one");
         // Each source has one pending connection, so the oldest overall is evicted.

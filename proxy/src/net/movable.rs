@@ -86,7 +86,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
         if self.migration.is_none()
             && let Some(Poll::Ready(Some(next))) = self.next.as_mut().map(|next| next.poll_recv(cx))
         {
-            let (old, read) = (std::mem::replace(&mut self.current, *next), std::mem::take(&mut self.read));
+            let old = std::mem::replace(&mut self.current, *next);
+            let read = std::mem::take(&mut self.read);
             let own_count = BytesMut::from(&std::mem::take(&mut self.written).to_be_bytes()[..]);
             self.migration = Some(Box::new(StreamMigration {
                 old,
@@ -254,7 +255,8 @@ mod tests {
             writer.shutdown().await
         };
         let receiving = async {
-            let (mut heard, mut piece) = (Vec::new(), vec![0; traffic.1]);
+            let mut heard = Vec::new();
+            let mut piece = vec![0; traffic.1];
             while let count @ 1.. = reader.read(&mut piece).await? {
                 heard.extend_from_slice(&piece[..count]);
             }
@@ -272,7 +274,8 @@ mod tests {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
             let heard = runtime.expect("a runtime").block_on(async {
                 let [mut near, mut far] = <[_; 2]>::from(duplex(700)).map(Movable::new);
-                let (near_switch, far_switch) = (near.enable_migration(), far.enable_migration());
+                let near_switch = near.enable_migration();
+                let far_switch = far.enable_migration();
                 let moving = async {
                     for (pause, lag, room) in moves {
                         let (near, far) = duplex(room);
@@ -292,7 +295,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blocked_writer_drains_old_connection_and_missing_byte_is_an_error() {
-        let ((old, mut old_peer), (new, mut new_peer)) = (duplex(64), duplex(64));
+        let (old, mut old_peer) = duplex(64);
+        let (new, mut new_peer) = duplex(64);
         let mut stream = Movable::new(old);
         assert!(stream.enable_migration().move_to(new).await);
         tokio::select! {

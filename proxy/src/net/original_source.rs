@@ -54,7 +54,8 @@ impl EncodedCaller {
 
     /// Whether a datagram reaches `application` with the caller's source address, and the reply comes back.
     async fn is_translated(self, application: IpAddr) -> io::Result<bool> {
-        let (own, other) = (UdpSocket::bind((self.address, 0)).await?, UdpSocket::bind((application, 0)).await?);
+        let own = UdpSocket::bind((self.address, 0)).await?;
+        let other = UdpSocket::bind((application, 0)).await?;
         own.set_ttl(self.ttl.into())?;
         own.connect(other.local_addr()?).await?;
         own.send(&[0]).await?;
@@ -120,7 +121,8 @@ impl OriginalSourceConnector {
     }
 
     async fn test_snat_rule(&self, stand_in: EncodedCaller, application: IpAddr) -> bool {
-        let (mut works, mut is_in_force) = (pin!(stand_in.is_translated(application)), false);
+        let mut works = pin!(stand_in.is_translated(application));
+        let mut is_in_force = false;
         for _ in 0..TEST_TIMEOUT_STEP_COUNT {
             if let Ok(works) = timeout(TEST_TIMEOUT_STEP, &mut works).await {
                 is_in_force = works.unwrap_or(false);

@@ -198,8 +198,8 @@ fn verify_tlvs(header: &[u8], mut fields: &[u8]) -> Result<(), ProxyHeaderError>
         if kind == FIELD_CRC32C {
             let value: [u8; 4] = value.try_into().map_err(|_| ProxyHeaderError::Length)?;
             // The checksum is computed with its own field set to zero.
-            let (before, after) = (&header[..header.len() - rest.len() - value.len()], rest);
-            let sum = [before, &[0; 4], after].into_iter().flatten().fold(u32::MAX, crc32c);
+            let before = &header[..header.len() - rest.len() - value.len()];
+            let sum = [before, &[0; 4], rest].into_iter().flatten().fold(u32::MAX, crc32c);
             if !sum != u32::from_be_bytes(value) {
                 return Err(ProxyHeaderError::Checksum);
             }

@@ -41,7 +41,8 @@ pub struct RedirectTest {
 impl RedirectTest {
     /// Runs the test in a pod with the address `own`: once, or if it is `required`, until it passes.
     pub async fn run(&self, own: IpAddr) {
-        let (mut quiet_until, service) = (Some(Instant::now() + WARNING_DELAY), self.probe_destination(own).await);
+        let mut quiet_until = Some(Instant::now() + WARNING_DELAY);
+        let service = self.probe_destination(own).await;
         while let Err(error) = probe_redirection(service).await {
             if !self.required {
                 return tracing::debug!(%error, "the redirection was not tested");

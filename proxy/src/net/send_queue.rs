@@ -75,7 +75,8 @@ impl WriteRetry {
         while written.is_pending() && self.credit >= BYTES_PER_RETRY {
             if self.is_blocked {
                 ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(RETRY_PAUSE))).as_mut().poll(cx));
-                (self.timer, self.credit) = (None, self.credit - BYTES_PER_RETRY);
+                self.timer = None;
+                self.credit -= BYTES_PER_RETRY;
             }
             match write() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.is_blocked = true,
@@ -150,7 +151,8 @@ mod tests {
     /// Writes `written` bytes, then blocks a write until attempt number `succeeds_at`. Returns whether that write
     /// completed, and the number of attempts.
     async fn run_blocked_write(written: usize, succeeds_at: u32) -> (bool, u32) {
-        let (mut refill, tries) = (WriteRetry::default(), Cell::new(0));
+        let mut refill = WriteRetry::default();
+        let tries = Cell::new(0);
         let write = || {
             tries.set(tries.get() + 1);
             if tries.get() == succeeds_at { Ok(1) } else { Err(io::ErrorKind::WouldBlock.into()) }

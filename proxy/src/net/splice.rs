@@ -67,8 +67,10 @@ pub async fn relay(
         let (from_client, to_client) = Box::pin(tokio::io::copy_bidirectional(&mut client, &mut upstream)).await?;
         return Ok(Relayed { to_upstream: first + from_client, to_client });
     };
-    let (moved, ended) = (ProgressCounter::default(), AtomicBool::new(false));
-    let ((from_client, to_client), (from_upstream, to_upstream)) = (client.split(), upstream.split());
+    let moved = ProgressCounter::default();
+    let ended = AtomicBool::new(false);
+    let (from_client, to_client) = client.split();
+    let (from_upstream, to_upstream) = upstream.split();
     let mut there = OneWay {
         from: from_client,
         to: to_upstream,
@@ -220,8 +222,10 @@ impl OneWay<'_> {
     /// source, never for the pipe.
     async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
-        let (from, to): (&tokio::net::TcpStream, &tokio::net::TcpStream) = (self.from.as_ref(), self.to.as_ref());
-        let (mut total, mut refill) = (0, WriteRetry::default());
+        let from: &tokio::net::TcpStream = self.from.as_ref();
+        let to: &tokio::net::TcpStream = self.to.as_ref();
+        let mut total = 0;
+        let mut refill = WriteRetry::default();
         loop {
             let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
             let filled = from.async_io(Interest::READABLE, fill).await?;

@@ -207,8 +207,10 @@ impl UnixServer {
             + 'static,
         B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
     {
-        let (connections, cut_off) = (TaskTracker::new(), CancellationToken::new());
-        let (bounds, stop) = (self.bounds, shutdown.clone());
+        let connections = TaskTracker::new();
+        let cut_off = CancellationToken::new();
+        let bounds = self.bounds;
+        let stop = shutdown.clone();
         let serve = |stream, caller| {
             let serving = serve_caller(stream, caller, bounds, service.clone(), stop.clone());
             cut_off.clone().run_until_cancelled_owned(serving)
@@ -236,7 +238,8 @@ impl UnixServer {
         F: Future<Output = Option<()>> + Send + 'static,
     {
         let Self { listener, path, callers, bounds } = self;
-        let (slots, full) = (UnixSlots::new(*bounds), AtomicBool::new(false));
+        let slots = UnixSlots::new(*bounds);
+        let full = AtomicBool::new(false);
         let admit = |stream: UnixStream| {
             let uid = match stream.peer_cred() {
                 Ok(peer) => peer.uid(),

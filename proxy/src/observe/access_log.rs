@@ -118,7 +118,8 @@ impl AccessLog {
 
     /// Writes lines as they arrive, until the log has been idle for a while.
     fn write(&self, out: &mut dyn Write) {
-        let (mut lines, mut idle) = (self.0.lines.lock(), 0);
+        let mut lines = self.0.lines.lock();
+        let mut idle = 0;
         let mut writing = Vec::new();
         while idle < IDLE_WRITES_MAX {
             if !lines.is_last {
@@ -216,12 +217,18 @@ mod tests {
     fn pair() -> Arc<Pair> {
         let source = PairEnd { names: "web-1/web/v1".parse().ok(), ..PairEnd::default() };
         let service = CalledDestination::Service("shop/reviews".parse().expect("valid"));
-        let (reporter, protocol) = (ReporterSide::Source, CallProtocol::Http);
-        Pairs::new(9).get(PairKey { reporter, protocol, source, destination: PairEnd::default(), service })
+        Pairs::new(9).get(PairKey {
+            reporter: ReporterSide::Source,
+            protocol: CallProtocol::Http,
+            source,
+            destination: PairEnd::default(),
+            service,
+        })
     }
 
     fn note(log: &AccessLog, settings: &TelemetrySettings, details: &Details, code: u16, flag: &'static str) {
-        let (pair, outcome) = (pair(), PairOutcome { code, grpc_status: None, flag });
+        let pair = pair();
+        let outcome = PairOutcome { code, grpc_status: None, flag };
         let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_millis(12), lengths: [5, 70] };
         log.log_call(settings, details, &ended);
     }
@@ -233,8 +240,8 @@ mod tests {
 
     #[test]
     fn a_line_is_json_with_the_keys_of_istio_and_no_query() {
-        let (log, settings) =
-            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
+        let log = log();
+        let settings = TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() };
         let policy = NamespacedName { namespace: "shop".parse().expect("valid"), name: "watch".to_owned() };
         let audited = Some(isthmus_model::rules::authorization::Audited { policy, would_deny: false });
         note(&log, &settings, &Details { audited, ..details() }, 200, NONE);
@@ -264,15 +271,13 @@ mod tests {
     #[test]
     fn the_text_format_is_istios() {
         let logged = PerSide { client: "response.code >= 500".parse().expect("valid"), server: LogFilter::Off };
-        let (log, settings) = (
-            log(),
-            TelemetrySettings {
-                logged,
-                format: AccessLogFormat::Text,
-                with_query: true,
-                ..TelemetrySettings::default()
-            },
-        );
+        let log = log();
+        let settings = TelemetrySettings {
+            logged,
+            format: AccessLogFormat::Text,
+            with_query: true,
+            ..TelemetrySettings::default()
+        };
         let failed = Details { reason: Some("no instance".into()), ..details() };
         note(&log, &settings, &failed, 404, NONE);
         note(&log, &settings, &failed, 503, "UH");
@@ -287,14 +292,18 @@ mod tests {
 
     #[test]
     fn connections_have_lines_with_their_bytes_and_no_path() {
-        let (log, settings) =
-            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
+        let log = log();
+        let settings = TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() };
         let upstream = Some(([10, 0, 0, 7], 15006).into());
         let details = Details::of_connection(TelemetrySinks::default(), Some([10, 0, 0, 9].into()), upstream, 5432);
-        let (reporter, protocol) = (ReporterSide::Source, CallProtocol::Tcp);
         let service = CalledDestination::Service("shop/db".parse().expect("valid"));
-        let (source, destination) = (PairEnd::default(), PairEnd::default());
-        let pair = Pairs::new(9).get(PairKey { reporter, protocol, source, destination, service });
+        let pair = Pairs::new(9).get(PairKey {
+            reporter: ReporterSide::Source,
+            protocol: CallProtocol::Tcp,
+            source: PairEnd::default(),
+            destination: PairEnd::default(),
+            service,
+        });
         let outcome = PairOutcome { code: 0, grpc_status: None, flag: NONE };
         let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_secs(3), lengths: [5, 70] };
         log.log_call(&TelemetrySettings::default(), &details, &ended);
@@ -311,7 +320,8 @@ mod tests {
 
     #[test]
     fn by_default_failures_are_logged_and_ten_of_them_a_second() {
-        let (log, settings) = (log(), TelemetrySettings::default());
+        let log = log();
+        let settings = TelemetrySettings::default();
         let details = details();
         note(&log, &settings, &details, 200, NONE);
         note(&log, &settings, &details, 404, NONE);
@@ -327,8 +337,8 @@ mod tests {
 
     #[test]
     fn a_reader_that_does_not_read_costs_lines_and_not_memory() {
-        let (log, settings) =
-            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
+        let log = log();
+        let settings = TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() };
         let details = details();
         (0..2_000).for_each(|_| note(&log, &settings, &details, 200, NONE));
         assert!(log.0.lines.lock().waiting.len() < BUFFER_MAX + 4_096 && log.0.dropped.get() > 100);

@@ -104,7 +104,8 @@ impl Examples {
         if matches!(extent, Extent::Instance(_) | Extent::Exporter(_)) || method.len() + path.len() > TEXT_LEN_MAX {
             return;
         }
-        let (mut hasher, is_local) = (DefaultHasher::new(), extent != Extent::Clusterset);
+        let mut hasher = DefaultHasher::new();
+        let is_local = extent != Extent::Clusterset;
         (&service.name, &service.subset, port, is_local, client, ingress).hash(&mut hasher);
         let destination = hasher.clone();
         (method, path_prefix(path)).hash(&mut hasher);
@@ -148,7 +149,8 @@ impl Examples {
 /// count towards the segment limit.
 #[must_use]
 pub fn path_prefix(path: &str) -> &str {
-    let (mut end, mut counted) = (0, 0);
+    let mut end = 0;
+    let mut counted = 0;
     for segment in path.split('/').skip(1) {
         let digits = segment.bytes().filter(u8::is_ascii_digit).count();
         if counted == PREFIX_SEGMENTS || digits > 2 || digits == segment.len() {
@@ -166,8 +168,9 @@ mod tests {
 
     #[test]
     fn similar_calls_share_an_example_and_the_table_is_bounded() {
-        let (examples, service, now) =
-            (Examples::default(), Service::new("shop/a".parse().expect("valid")), Instant::now());
+        let examples = Examples::default();
+        let service = Service::new("shop/a".parse().expect("valid"));
+        let now = Instant::now();
         let call = ClientCall {
             service: &service,
             port: 80,

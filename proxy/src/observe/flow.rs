@@ -85,7 +85,8 @@ impl Drop for RequestFlow {
             let status = if has_client_left { GRPC_CANCELLED } else { GRPC_UNKNOWN };
             self.outcome.grpc_status.get_or_insert(status);
         }
-        let (now, lengths) = (Instant::now(), [self.received.get(), self.sent]);
+        let now = Instant::now();
+        let lengths = [self.received.get(), self.sent];
         let took = now.saturating_duration_since(self.started);
         self.pair.count_request(now, took, self.outcome, lengths);
         if let Some(details) = &self.details {

@@ -117,7 +117,8 @@ impl PairKey {
 
     /// The other end's cluster, if that is not the own one.
     fn foreign_cluster(&self) -> Option<&ClusterName> {
-        let (source, destination) = (self.source.cluster.as_ref(), self.destination.cluster.as_ref());
+        let source = self.source.cluster.as_ref();
+        let destination = self.destination.cluster.as_ref();
         let (other, own) = match self.reporter {
             ReporterSide::Source => (destination, source),
             ReporterSide::Destination => (source, destination),
@@ -267,7 +268,8 @@ impl Pair {
     /// Counts a connection that has begun.
     pub(crate) fn count_opened(&self) {
         let mut counts = self.lock_counts();
-        (counts.last, counts.opened) = (Instant::now(), counts.opened + 1);
+        counts.last = Instant::now();
+        counts.opened += 1;
     }
 
     /// Counts a connection that has ended.

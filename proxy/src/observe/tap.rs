@@ -68,7 +68,8 @@ impl Taps {
                 return Some(same.clone());
             }
             let headers = tap.headers.iter().filter_map(|name| name.parse().ok()).collect();
-            let (filter, source) = (tap.filter.parse().ok()?, tap.source);
+            let filter = tap.filter.parse().ok()?;
+            let source = tap.source;
             Some(Arc::new(Tap { id: tap.id, filter, source, headers, seen: Mutex::default() }))
         };
         let taps: Arc<[_]> = taps.taps.into_iter().take(TAPS_MAX).filter_map(read).collect();
@@ -109,7 +110,8 @@ impl Taps {
 
     /// Counts a record against the rate limit, and returns whether it is within the limit.
     fn has_room(&self) -> bool {
-        let (mut second, now) = (self.second.lock(), Instant::now());
+        let mut second = self.second.lock();
+        let now = Instant::now();
         let current = second.filter(|(began, _)| now.duration_since(*began) < Duration::from_secs(1));
         let (began, count) = current.unwrap_or((now, 0));
         *second = Some((began, count.saturating_add(1)));

@@ -109,7 +109,8 @@ impl CompletedCall<'_> {
 impl TelemetrySinks {
     /// Starts with the default settings. The counters count dropped lines and spans.
     pub(crate) fn new(lines_dropped: Counter, spans_dropped: Counter) -> Self {
-        let (log, spans) = (AccessLog::new(lines_dropped), Spans::new(spans_dropped));
+        let log = AccessLog::new(lines_dropped);
+        let spans = Spans::new(spans_dropped);
         let telemetry = Self(Arc::new(TelemetryState { log, spans, ..TelemetryState::default() }));
         telemetry.set_settings(Arc::default());
         telemetry
@@ -168,7 +169,8 @@ impl TelemetrySinks {
 
     /// Passes a finished request or connection to the taps, the access log and the span queue, as the settings select.
     pub(super) fn record_call(&self, details: &Details, ended: &CompletedCall<'_>) {
-        let (is_client, outcome) = (ended.pair.key.reporter == ReporterSide::Source, &ended.outcome);
+        let is_client = ended.pair.key.reporter == ReporterSide::Source;
+        let outcome = &ended.outcome;
         if !is_client && self.0.taps.is_on() && !ended.is_connection() {
             self.0.taps.record_call(details, ended);
         }

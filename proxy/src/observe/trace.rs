@@ -66,7 +66,8 @@ impl Trace {
         let draw = || random() % u64::from(SHARE_MAX) < u64::from(if position.is_client { client } else { server });
         let is_sampled = sent.is_sampled.filter(|_| position.trusts_sampling).unwrap_or_else(draw);
         let id = sent.trace.unwrap_or_else(|| u128::from(random()) << 64 | u128::from(random()));
-        let (span, formats) = (random().max(1), sent.formats);
+        let span = random().max(1);
+        let formats = sent.formats;
         if !sent.has_w3c {
             headers.remove(TRACE_STATE);
         }
@@ -171,7 +172,8 @@ mod tests {
     fn begin(headers: &[(&'static str, &str)], sample: u32, trusts: bool) -> (Option<Trace>, HeaderMap) {
         let collector = Collector { host: "otel".to_owned(), port: 4317, is_grpc: true };
         let fields = headers.iter().map(|(name, value)| (name.parse().expect("valid"), value.parse().expect("valid")));
-        let (mut headers, next): (HeaderMap, _) = (fields.collect(), AtomicU64::new(5));
+        let mut headers: HeaderMap = fields.collect();
+        let next = AtomicU64::new(5);
         let random = || next.fetch_add(1, Ordering::Relaxed);
         (
             Trace::begin(

@@ -184,7 +184,8 @@ fn remove_token<T>(request: &mut Request<T>, found: &ExtractedToken<'_>) -> Resu
             let query = request.uri().query().unwrap_or_default().split('&');
             let left: Vec<&str> =
                 query.filter(|pair| pair.split_once('=').is_none_or(|(known, _)| !is_named(known, name))).collect();
-            let (path, query) = (request.uri().path(), left.join("&"));
+            let path = request.uri().path();
+            let query = left.join("&");
             let target = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
             let mut parts = request.uri().clone().into_parts();
             parts.path_and_query = Some(PathAndQuery::try_from(target).map_err(Error::bad_request)?);

@@ -118,9 +118,12 @@ pub(super) fn of_session(
         return Err(Error { delivery: DeliveryStatus::SessionOver, ..error });
     }
     let plane = &connection.plane;
-    let (view, random, own) = (plane.view(), plane.balancer().random(), plane.identity().id());
+    let view = plane.view();
+    let random = plane.balancer().random();
+    let own = plane.identity().id();
     let own = own.as_ref().and_then(SpiffeId::as_workload);
-    let (peer, service) = (session.peer.id(), &session.service);
+    let peer = session.peer.id();
+    let service = &session.service;
     let selection = session.selection.as_ref();
     let caller = connection.identify_caller(&view, Some(exchange));
     let judged = JudgedRequest { exchange, scheme: Scheme::Http };
@@ -263,7 +266,9 @@ impl AuthzCall<'_> {
         // Filter by per-port health, which the caller does not know. A quick refusal lets the caller try another
         // cluster.
         let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.is_healthy_on(port));
-        let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
+        let mut addresses = Vec::new();
+        let mut permitted = None::<Permitted>;
+        let mut denied = None;
         for endpoint in bare {
             let Some(app_port) = endpoint.ports.get(&port) else { continue };
             match self.evaluate_policies(view, Some(&endpoint.workload), endpoint.address, *app_port) {

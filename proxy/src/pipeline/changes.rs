@@ -29,7 +29,8 @@ impl HeaderMutations {
 
     pub(super) fn from_options(options: Vec<HeaderValueOption>) -> Self {
         let put = options.into_iter().filter_map(|option| {
-            let (action, header) = (option.append_action(), option.header?);
+            let action = option.append_action();
+            let header = option.header?;
             let change = match action {
                 AppendAction::AppendIfExistsOrAdd if option.append.is_some_and(|append| append.value) => {
                     MutationKind::Append

@@ -230,7 +230,8 @@ impl Detector {
     {
         // Among HTTP servers, only HTTP/2 ones may speak first. The client's bytes then decide.
         let mut server_may_decide = true;
-        let (idle_end, mut deadline) = (Instant::now() + IDLE_MAX, None);
+        let idle_end = Instant::now() + IDLE_MAX;
+        let mut deadline = None;
         let mut pause_end = Instant::now() + PAUSE_MAX;
         while self.protocol.is_none() {
             if !self.read.is_empty() || !self.said.is_empty() {
@@ -344,7 +345,8 @@ mod tests {
             (PREFACE, b"\0\0\x00\x04\0\0\0\0\0", DownstreamProtocol::Http2),
             (b"GET ", b"", DownstreamProtocol::Bytes),
         ] {
-            let ((mut client, mut near), (mut far, mut server)) = (duplex(1_024), duplex(1_024));
+            let (mut client, mut near) = duplex(1_024);
+            let (mut far, mut server) = duplex(1_024);
             let start = Instant::now();
             let mut detector = Detector::default();
             server.write_all(server_says).await.expect("written");
@@ -366,7 +368,8 @@ mod tests {
         for (silence, expected) in
             [(IDLE_MAX / 2, DownstreamProtocol::Http1), (2 * IDLE_MAX, DownstreamProtocol::Bytes)]
         {
-            let ((mut client, mut near), (mut far, _server)) = (duplex(1_024), duplex(1_024));
+            let (mut client, mut near) = duplex(1_024);
+            let (mut far, _server) = duplex(1_024);
             let mut detector = Detector::default();
             let speak = async {
                 tokio::time::sleep(silence).await;

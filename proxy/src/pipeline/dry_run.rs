@@ -89,7 +89,8 @@ impl DataPlane {
 
     /// Lists the services in this data plane's view, with the readiness and ejections of their destinations.
     fn known_services(&self) -> Vec<KnownService> {
-        let (view, ejected) = (self.view(), self.balancer().ejections(Instant::now()));
+        let view = self.view();
+        let ejected = self.balancer().ejections(Instant::now());
         let ejected_for = |service: &Service, is_meant: &dyn Fn(&UpstreamKey) -> bool| {
             let ejected = ejected.iter().filter(|(name, key, _)| *name == service.name && is_meant(key));
             ejected.map(|(.., left)| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)).max().unwrap_or_default()
@@ -128,7 +129,8 @@ impl DataPlane {
         if dry_run.wants_view {
             return DryRunResult { known: self.known_services(), ..dry_run_result };
         }
-        let (began, mut other) = (Instant::now(), RequestPeer::default());
+        let began = Instant::now();
+        let mut other = RequestPeer::default();
 
         match self.send_dry_run(dry_run, policy, &mut dry_run_result, &mut other).await {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
@@ -150,8 +152,8 @@ impl DataPlane {
                     }
                     _ => other.failed_step,
                 });
-                (dry_run_result.status, dry_run_result.reason) =
-                    (u32::from(error.status.as_u16()), error.reason.into_owned());
+                dry_run_result.status = u32::from(error.status.as_u16());
+                dry_run_result.reason = error.reason.into_owned();
             }
         }
         dry_run_result.cluster = other.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
@@ -169,10 +171,13 @@ impl DataPlane {
         dry_run_result: &mut DryRunResult,
         other: &mut RequestPeer,
     ) -> Result<StatusCode, Error> {
-        let (mut status, began) = (StatusCode::OK, Instant::now());
-        let (own, lost) = (self.view().site.cluster.clone(), dry_run.lost_cluster.parse::<ClusterName>().ok());
+        let mut status = StatusCode::OK;
+        let began = Instant::now();
+        let own = self.view().site.cluster.clone();
+        let lost = dry_run.lost_cluster.parse::<ClusterName>().ok();
         for DryRunTarget { destination, head, has_external_check } in self.resolve_targets(dry_run, policy).await? {
-            let (mut service, port) = (destination.service.clone(), destination.port.port);
+            let mut service = destination.service.clone();
+            let port = destination.port.port;
             dry_run_result.backend = format!("{}:{port}", service.name);
             let lost = lost.as_ref().filter(|_| destination.external.is_none());
             let stays = destination.external.is_some()
@@ -255,7 +260,8 @@ impl DataPlane {
             true => found.for_extent(Extent::Cluster),
             false => found,
         };
-        let (routes, port) = (&called.service.routes, called.port.port);
+        let routes = &called.service.routes;
+        let port = called.port.port;
         if routes.for_connections(port, called.port.protocol).is_some() {
             return only(route::of_connection(self, &called, None).await?);
         }

@@ -40,7 +40,9 @@ pub(super) async fn serve_egress(
         }
         RequestDestination::Service(_) => return Err(Error::unavailable("no external host")),
     };
-    let (plane, port, host) = (&connection.plane, call.port.number, || call.host.clone());
+    let plane = &connection.plane;
+    let port = call.port.number;
+    let host = || call.host.clone();
     record.set_external(Some(call.name()), port);
     if exchange.is_connect {
         return connect(connection, ExternalCall::clone(call), exchange, record).await;
@@ -74,7 +76,9 @@ async fn connect(
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
-    let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
+    let plane = &connection.plane;
+    let entry = call.entry.clone();
+    let port = call.port.number;
     if let Some(rule) = entry.routes.find_connection_rule(port, Some(&call.host)) {
         let backend = route::pick_backend(plane, rule)?;
         if backend.external.is_none() {

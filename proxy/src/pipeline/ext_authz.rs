@@ -253,7 +253,8 @@ impl ExtAuthzCheck<'_> {
                 })
                 .or_insert_with(|| text(value));
         }
-        let (mut body, mut raw_body) = (String::new(), Vec::new());
+        let mut body = String::new();
+        let mut raw_body = Vec::new();
         if let Some(checked) = &self.body {
             headers.insert(PARTIAL_BODY.to_string(), checked.partial_body_value().to_owned());
             if checked.as_bytes {

@@ -135,7 +135,8 @@ impl ExtProcStream {
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         let body = Replay::unbuffered(RequestBody::derived(Made::new(Box::pin(frames), None), None));
         let within = processor.timeout;
-        let (plane, port) = (connection.plane.clone(), processor.port);
+        let plane = connection.plane.clone();
+        let port = processor.port;
         let backend = RouteBackend::new(processor.service.clone(), port, 1);
         let opening: PendingResponse = Box::pin(async move {
             // The deadline starts at the first poll, because a service may process only the response.
@@ -143,7 +144,9 @@ impl ExtProcStream {
             let request = OwnRequest { head, body, is_http2: true, client: None, ingress: None, deadline };
             request.send(&plane, &backend, CalledPort { extent: Extent::Clusterset, port }).await
         });
-        let (processor, body, input) = (processor.clone(), Body::empty(), BytesMut::new());
+        let processor = processor.clone();
+        let body = Body::empty();
+        let input = BytesMut::new();
         Ok(Self { processor, outbox, opening: Some(opening), body, input, is_over: false })
     }
 

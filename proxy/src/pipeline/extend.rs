@@ -84,13 +84,19 @@ async fn run_phase(
             return Err(plugin_error(&running, "its process is not running"));
         };
         let (stream_id, [of_request, of_response]) = link.begin(connection.clone());
-        let (is_response_complete, outcome) = Default::default();
-        let visit = Arc::new(PluginStreamState { link, stream_id, running, is_response_complete, outcome });
+        let visit = Arc::new(PluginStreamState {
+            link,
+            stream_id,
+            running,
+            is_response_complete: Default::default(),
+            outcome: Default::default(),
+        });
         let session = PluginStream { visit: visit.clone(), response: of_response };
         // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
         let body = if is_bare { RequestBody::empty() } else { take_body(exchange) };
-        let (interims, may_be_read) = (body.interims(), !body.expects_continue());
+        let interims = body.interims();
+        let may_be_read = !body.expects_continue();
         let mut changed = Changed::new(visit, of_request, false, body);
         let head = head::encode_request_headers(&exchange.request, connection.listener.scheme());
         match changed.send_headers(head, may_be_read).await {

@@ -124,8 +124,8 @@ impl ExternalCall {
             let kept = self.original.filter(|_| self.entry.keeps_address);
             names.push((kept.map_or_else(|| self.host.clone(), |address| address.to_string()), port.target));
         }
-        let (mut addresses, mut reason) =
-            (Vec::new(), "all of its addresses are loopback or reserved, or belong to a metadata service".to_owned());
+        let mut addresses = Vec::new();
+        let mut reason = "all of its addresses are loopback or reserved, or belong to a metadata service".to_owned();
         for (name, target) in names {
             match plane.dns_resolver().look_up(&name).await {
                 Ok(found) => addresses.extend(found.iter().map(|address| SocketAddr::new(*address, target))),
@@ -150,10 +150,12 @@ impl ExternalCall {
         subset: Option<&Label>,
     ) -> Result<ServiceDestination, Error> {
         let narrowed = self.clone().for_subset(subset)?;
-        let (own, mut addresses) = (&narrowed.port, narrowed.all_addresses(plane).await?);
+        let own = &narrowed.port;
+        let mut addresses = narrowed.all_addresses(plane).await?;
         addresses.sort_unstable();
         addresses.dedup();
-        let (external, port) = (self.name(), ServicePort { name: None, port: own.number, protocol: self.protocol() });
+        let external = self.name();
+        let port = ServicePort { name: None, port: own.number, protocol: self.protocol() };
         let name = service_name(&external, port.port);
         let endpoint = |address: &SocketAddr| Endpoint {
             address: address.ip(),

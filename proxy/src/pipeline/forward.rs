@@ -60,11 +60,13 @@ pub(super) async fn to_service(
 ) -> Result<Response<Body>, Error> {
     opaque::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
     let plane = &connection.plane;
-    let (service, port) = (&destination.service, destination.port.port);
+    let service = &destination.service;
+    let port = destination.port.port;
     let host = &|| format!("{}:{port}", service.name.host());
     let client = connection.peer.unauthenticated_address();
     let client_address = original_client_ip(connection, exchange.request.headers());
-    let (speaks_http2, headers) = (exchange.prefers_http2, exchange.mirror_headers.take());
+    let speaks_http2 = exchange.prefers_http2;
+    let headers = exchange.mirror_headers.take();
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
     outgoing.client_address = client_address;
     outgoing.apply_rule(rule);
@@ -106,16 +108,20 @@ async fn send_with_retries(
 ) -> Result<Response<Body>, Error> {
     let view = plane.view();
     let refreshed = destination.refreshed(&view);
-    let (destination, site) = (refreshed.as_ref().unwrap_or(destination), view.site.clone());
+    let destination = refreshed.as_ref().unwrap_or(destination);
+    let site = view.site.clone();
     drop(view);
-    let (service, port) = (&destination.service, destination.port.port);
+    let service = &destination.service;
+    let port = destination.port.port;
     let traffic = &plane.balancer().port_balancer(service, port);
     let authority = &traffic.authority(port);
     let permit = traffic.permits().try_acquire(ResourceKind::Requests, &service.traffic_policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
     let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
     let mut attempts = {
-        let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
+        let balancer = plane.balancer();
+        let sessions = plane.sessions();
+        let budget = &service.traffic_policy(port).retries;
         let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
         let rules = AttemptPolicy {
             safety: outgoing.retry_safety(),
@@ -126,7 +132,8 @@ async fn send_with_retries(
         Attempts::new(destinations, outgoing.pick_criteria(client), Some(&outgoing.body), rules)
     };
     // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
-    let (mut rejection, mut is_first) = (None, true);
+    let mut rejection = None;
+    let mut is_first = true;
     let stall_signals = Default::default();
     let mut hedged = HedgeState::new(&stall_signals);
     loop {
@@ -155,7 +162,8 @@ async fn send_with_retries(
                     return Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)));
                 }
                 outgoing.note_failure(response.status().as_u16(), "");
-                (rejection, hedged) = (Some(Box::new((response, responding))), HedgeState::new(&stall_signals));
+                rejection = Some(Box::new((response, responding)));
+                hedged = HedgeState::new(&stall_signals);
             }
             Err(AttemptError::Refused(error)) => {
                 attempts.record_ending(&pick, AttemptOutcome::Refused);

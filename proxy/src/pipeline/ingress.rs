@@ -31,7 +31,8 @@ pub(super) async fn serve_ingress(
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
-    let (listener, server_name) = (&connection.listener, ingress.server_name.as_deref());
+    let listener = &connection.listener;
+    let server_name = ingress.server_name.as_deref();
     if exchange.is_connect {
         return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, "the ingress does not accept CONNECT"));
     }
@@ -111,8 +112,8 @@ pub(super) async fn serve_ingress(
 /// Answers a health check for a host with these `rules`: 200 if this cluster should receive its traffic, otherwise 503.
 /// The response is public, so it gives no reason.
 async fn answer_health_check(connection: &Connection, rules: &[&RouteRule]) -> Response<Body> {
-    let (plane, called) =
-        (&connection.plane, CalledPort { extent: Extent::Clusterset, port: connection.listener.port() });
+    let plane = &connection.plane;
+    let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
     let mut backends = Vec::new();
     for rule in rules {
         if let RouteAction::Forward(all) = &rule.action {

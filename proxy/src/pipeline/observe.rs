@@ -67,14 +67,16 @@ impl RequestRecord {
             return response;
         }
         let connection = &self.connection;
-        let (listener, metrics) = (&connection.listener, connection.plane.metrics());
+        let listener = &connection.listener;
+        let metrics = connection.plane.metrics();
         listener.latency.observe(self.started.elapsed().as_secs_f64());
         let service = match &self.service {
             CalledDestination::Service(service) => CalledService::Service(service.clone()),
             CalledDestination::External(_) | CalledDestination::Passthrough => CalledService::External,
             CalledDestination::Unknown => CalledService::Unknown,
         };
-        let (cluster, status) = (KnownCluster(self.other.cluster.clone()), response.status());
+        let cluster = KnownCluster(self.other.cluster.clone());
+        let status = response.status();
         let code = class(error.map_or(status, |error| error.status));
         connection.last_count.count(metrics, RequestLabels { direction: listener.direction(), service, cluster, code });
         if let ConnectionScope::Session(session, InboundTarget::Workload(_)) = &connection.scope
@@ -115,14 +117,16 @@ impl RequestRecord {
     /// Collects the request's details for the access log and for traces.
     fn collect_details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
         let telemetry = self.connection.plane.telemetry();
-        let (audited, mut trace) = (exchange.audited.take(), exchange.trace.take());
+        let audited = exchange.audited.take();
+        let mut trace = exchange.trace.take();
         if audited.is_none() && trace.is_none() && !telemetry.keeps(self.connection.is_caller_side()) {
             return None;
         }
         if let (Some(trace), Some(last)) = (&mut trace, self.other.span) {
             (trace.span, trace.began) = last;
         }
-        let (request, original) = (&mut exchange.request, exchange.original_target.take());
+        let request = &mut exchange.request;
+        let original = exchange.original_target.take();
         Some(Details {
             telemetry: telemetry.clone(),
             method: original_method(request).clone(),

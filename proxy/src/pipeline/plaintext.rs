@@ -75,7 +75,8 @@ async fn detect_protocol(
     target: &ApplicationPort,
     stream: &mut BoxedStream,
 ) -> io::Result<(Detected, Option<TcpStream>)> {
-    let (plane, mut detector) = (&connection.plane, Detector::default());
+    let plane = &connection.plane;
+    let mut detector = Detector::default();
     if target.protocol.is_http() {
         detector.read_http_version(stream, HEAD_WITHIN).await?;
         if !detector.is_tls() {
@@ -100,7 +101,8 @@ async fn detect_protocol(
         plane.metrics().count_refusal(FailureReason::Policy);
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     })?;
-    let (callers, caller) = (&connection.listener.callers, connection.peer.remote_address());
+    let callers = &connection.listener.callers;
+    let caller = connection.peer.remote_address();
     let application = callers.connect(caller, target.application, Keepalive::DEFAULT, CONNECT_WITHIN).await;
     let mut application = application.inspect_err(|_| reset_on_close(stream.socket()))?;
     if is_undeclared {

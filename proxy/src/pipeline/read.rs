@@ -81,7 +81,8 @@ pub(super) fn read_request_head(
     if let Some(length) = headers.remove(CONTENT_LENGTH) {
         headers.insert(CONTENT_LENGTH, length);
     }
-    (exchange.client_address, exchange.ingress) = (peer_fields.client, peer_fields.ingress);
+    exchange.client_address = peer_fields.client;
+    exchange.ingress = peer_fields.ingress;
     exchange.certificate = peer_fields.certificate.map(Box::new);
     exchange.is_tls = peer_fields.is_tls;
     Ok(())

@@ -71,7 +71,8 @@ impl Connection {
             if let Some(socket) = stream.socket().filter(|_| protocol == DownstreamProtocol::Http2) {
                 set_user_timeout(socket, HTTP2_UNREAD_TIMEOUT);
             }
-            let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
+            let drain = self.life.drain.clone();
+            let idle = self.listener.idle_timeout();
             let connection = Arc::new(self);
             let served = connection.clone();
             let can_serve = move || served.can_serve_while_draining();

@@ -76,7 +76,8 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
 /// call a port `http` whether or not its server is set up for TLS.
 async fn serve_declared_http(connection: Connection, destination: ServiceDestination, mut stream: BoxedStream) {
     let Some(Detected { protocol, read, .. }) = connection.detect_http_version(&mut stream).await else { return };
-    let (is_tls, stream) = (is_tls(&read), Prefixed::new(read, stream));
+    let is_tls = is_tls(&read);
+    let stream = Prefixed::new(read, stream);
     if !is_tls {
         // A long connection must not keep an old version of the service in memory.
         drop(destination);
@@ -111,7 +112,8 @@ async fn serve_routed(
     routes_by_sni: bool,
     mut stream: BoxedStream,
 ) {
-    let (plane, mut preface) = (connection.plane.clone(), Preface::new(&mut stream, HEAD_WITHIN));
+    let plane = connection.plane.clone();
+    let mut preface = Preface::new(&mut stream, HEAD_WITHIN);
     let server_name = if routes_by_sni {
         let Some(name) = connection.while_pending(preface.server_name()).await else { return };
         name.inspect_err(|error| tracing::debug!(%error, service = %called.service.name, "no server name")).ok()
@@ -143,7 +145,8 @@ pub(crate) async fn to_backend(
 /// Serves an ingress connection whose bytes are passed on unread.
 pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: RouteTable, stream: BoxedStream) {
     let ConnectionScope::Routes(ingress) = &connection.scope else { return };
-    let (plane, server_name) = (&connection.plane, ingress.server_name.as_deref());
+    let plane = &connection.plane;
+    let server_name = ingress.server_name.as_deref();
     let copied = async {
         let named = server_name.and_then(|name| routes.find_passthrough_rule(name));
         let (rule, gateways) = named.or_else(|| routes.find_tcp_rule()).ok_or_else(route::no_match)?;
@@ -264,7 +267,8 @@ pub(super) async fn connect_to_service(
         within.named_instance = Some(Box::new(exchange.authority(Scheme::Http)?));
     }
     let protocol = destination.port.protocol;
-    let (plane, routed) = (&connection.plane, follows_routes(&destination));
+    let plane = &connection.plane;
+    let routed = follows_routes(&destination);
     let opened = match routed {
         // The route needs the SNI, which the client sends only after the CONNECT's response.
         Some(true) => None,
@@ -330,11 +334,13 @@ pub(super) async fn connect_to_address(
                 continue;
             }
         };
-        let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
+        let address = *address;
+        let client = Switched::of(exchange.request.extensions_mut());
         let ends = connection.connection_ends(pair, Some(address), address.port());
         let abort =
             watched.and_then(|service| connection.plane.wait_for_instance_departure(service, address.ip(), true));
-        let (tls, until) = (tls(address), CloseConditions { idle: tcp.idle_timeout, abort });
+        let tls = tls(address);
+        let until = CloseConditions { idle: tcp.idle_timeout, abort };
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();

@@ -65,13 +65,19 @@ pub(crate) struct PluginLink {
 
 impl PluginLink {
     pub(super) fn new(socket: UnixStream) -> Self {
-        let (output, streams, next) = Default::default();
-        Self { socket, output, has_output: Notify::new(), streams, next }
+        Self {
+            socket,
+            output: Default::default(),
+            has_output: Notify::new(),
+            streams: Default::default(),
+            next: Default::default(),
+        }
     }
 
     /// Registers a request. Returns its stream number, and the inboxes for the request and for its response.
     pub(crate) fn begin(&self, connection: Arc<dyn Properties>) -> (u32, [Inbox; 2]) {
-        let ((request, of_request), (response, of_response)) = (unbounded_channel(), unbounded_channel());
+        let (request, of_request) = unbounded_channel();
+        let (response, of_response) = unbounded_channel();
         // Numbers repeat only after hours, and 0 means no request.
         let number = self.next.fetch_add(1, Ordering::Relaxed) % (1 << 30) + 1;
         let mut streams = self.streams.lock();

@@ -38,7 +38,8 @@ pub(super) async fn keep(
         let ended = match &module {
             None => match fetch_module(&*launcher.modules, &running).await {
                 Ok(fetched) => {
-                    (module, pause) = (Some(fetched), PAUSE_FIRST);
+                    module = Some(fetched);
+                    pause = PAUSE_FIRST;
                     continue;
                 }
                 Err(problem) => Err(problem),
@@ -99,14 +100,16 @@ async fn run(
     retired: &CancellationToken,
 ) -> Result<ProcessExit, String> {
     let (process, socket) = spawn().await?;
-    let (link, plugin) = (Arc::new(PluginLink::new(socket)), &running.plugin);
+    let link = Arc::new(PluginLink::new(socket));
+    let plugin = &running.plugin;
     let share = memory::limit_per_plugin(running.plugin_count)
         .filter(|share| process.is_child() && *share < launcher.memory_max);
     let memory_max = share.unwrap_or(launcher.memory_max);
     link.send(0, ToPlugin::Start(start_message(running, module, memory_max)));
     let flushed = link.clone();
     let _flushing = AbortOnDropHandle::new(tokio::spawn(async move { flushed.flush().await }));
-    let (started, mut problem) = (CancellationToken::new(), None);
+    let started = CancellationToken::new();
+    let mut problem = None;
     let weak = Arc::downgrade(&link);
     let received = link.receive(|number, message| match message {
         FromPlugin::Started(Started { lacks_landlock }) => {
@@ -153,7 +156,8 @@ async fn run(
         (Ok(end), None) => end,
         (Err(_), None) if retired.is_cancelled() => Ok(ProcessExit::Over),
         (Err(error), None) if started.is_cancelled() => {
-            let (plugin, error) = (&running.name, error.map(tracing::field::display));
+            let plugin = &running.name;
+            let error = error.map(tracing::field::display);
             tracing::warn!(%plugin, status, error, "a plug-in's process ended; it is started again");
             Ok(ProcessExit::Over)
         }

@@ -38,7 +38,8 @@ pub(super) fn gateway_chains(networks: &[IpNet], port: u16) -> String {
 
 /// Returns the chains of a pod.
 pub(super) fn pod_chains(args: &RedirectArgs) -> String {
-    let (users, back) = (args.uid.join(", "), redirect_check::PORT);
+    let users = args.uid.join(", ");
+    let back = redirect_check::PORT;
     let test = |hop_limit| format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp redirect to :{back}");
     let mut out = Vec::from(["ip ttl", "ip6 hoplimit"].map(test));
     out.push(PRESENCE_TEST.to_owned());
@@ -89,14 +90,16 @@ pub(super) fn machine_chains(args: &RedirectArgs, sidecar: Option<&SidecarListen
 fn outbound_sources_rule(networks: &[IpNet], sidecar: &SidecarListeners) -> Option<String> {
     let listener = sidecar.outbound_sources_address()?;
     let family = nft_family(listener.ip());
-    let (from, to) = (network_set(family, &sidecar.outbound_sources)?, network_set(family, networks)?);
+    let from = network_set(family, &sidecar.outbound_sources)?;
+    let to = network_set(family, networks)?;
     Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", redirect_statement(listener)))
 }
 
 /// Returns the source NAT chain that restores the caller's address on connections from `users` to the application
 /// ([`crate::net::original_source`]).
 pub(super) fn source_nat_chain(users: &[String]) -> String {
-    let ([first, last], users) = (CALLER_LOOPBACK_RANGE, users.join(", "));
+    let [first, last] = CALLER_LOOPBACK_RANGE;
+    let users = users.join(", ");
     let stand_ins = format!("meta skuid {{ {users} }} ip saddr {first}-{last} ip daddr != 127.0.0.0/8");
     let restore =
         |byte| format!("oifname \"lo\" {stand_ins} ip ttl {byte} snat ip to ip saddr & 0.255.255.255 | {byte}.0.0.0");

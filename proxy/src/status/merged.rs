@@ -96,8 +96,10 @@ impl ScrapeResult {
 
     /// Appends the application's metrics to the sidecar's.
     pub(super) fn append_to(self, own: &str) -> String {
-        let (name, is_up) = ("isthmus_application_metrics_up", u8::from(self.text.is_some()));
-        let (own, text) = (own.trim_end_matches("# EOF\n"), self.text.unwrap_or_default());
+        let name = "isthmus_application_metrics_up";
+        let is_up = u8::from(self.text.is_some());
+        let own = own.trim_end_matches("# EOF\n");
+        let text = self.text.unwrap_or_default();
         let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
         format!(
             "{own}# HELP {name} Whether the application gave its metrics\n# TYPE {name} gauge\n{name} {is_up}\n{text}{end}"

@@ -68,7 +68,8 @@ impl Feed {
 
     /// Keeps the served data current while the agent runs.
     pub(super) async fn follow(&self) {
-        let (mut state, mut view) = (self.agent.state.clone(), self.agent.view.clone());
+        let mut state = self.agent.state.clone();
+        let mut view = self.agent.view.clone();
         loop {
             state.mark_unchanged();
             view.mark_unchanged();

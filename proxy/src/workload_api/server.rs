@@ -45,7 +45,8 @@ impl WorkloadApi {
 
     /// Serves until `shutdown`; then ends the streams and removes the socket.
     pub async fn serve(self, shutdown: CancellationToken) {
-        let (path, callers) = (self.socket.path().display(), self.socket.callers());
+        let path = self.socket.path().display();
+        let callers = self.socket.callers();
         info!(socket = %path, ?callers, "serving the SPIFFE Workload API");
         let server = SpiffeWorkloadApiServer::new(WorkloadApiService(self.feed.clone()));
         let server = server.max_decoding_message_size(REQUEST_BYTES_MAX as usize);
@@ -176,8 +177,8 @@ mod tests {
 
     #[test]
     fn calls_need_the_header_and_an_admitted_caller() {
-        let (ours, stranger) =
-            (Some(UnixCaller { uid: 1, admitted: true }), Some(UnixCaller { uid: 2, admitted: false }));
+        let ours = Some(UnixCaller { uid: 1, admitted: true });
+        let stranger = Some(UnixCaller { uid: 2, admitted: false });
         assert_eq!(verdict(&["true"], ours), Code::Ok);
         for forged in [&[][..], &["True"], &["1"], &[""], &["true", "true"], &["true", "false"]] {
             assert_eq!(verdict(forged, ours), Code::InvalidArgument, "{forged:?}");

@@ -47,8 +47,8 @@ fn two_members(federation: &Federation) -> View {
 }
 
 fn add_member(view: &mut View, name: &str) {
-    let (name, locality): (ClusterName, Locality) =
-        (name.parse().expect("valid"), "us-west-2/b".parse().expect("valid"));
+    let name: ClusterName = name.parse().expect("valid");
+    let locality: Locality = "us-west-2/b".parse().expect("valid");
     let proximity = Proximity::OtherRegion;
     let cluster = RemoteCluster {
         trust: Default::default(),
@@ -73,7 +73,8 @@ struct Served {
 impl Served {
     fn start(federation: &Federation, gateway: SocketAddr, callers: AllowedUsers) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let (shutdown, agent_shutdown) = (CancellationToken::new(), CancellationToken::new());
+        let shutdown = CancellationToken::new();
+        let agent_shutdown = CancellationToken::new();
         let workload_address = [127, 0, 0, 9].into();
         let introduction = BootstrapAuth::Token { token: federation.token(), gateways: vec![gateway] };
         let config = AgentConfig {

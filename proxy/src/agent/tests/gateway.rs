@@ -45,8 +45,8 @@ pub(crate) struct Federation {
 
 impl Federation {
     pub(crate) fn new(cluster: &str) -> Self {
-        let (federation, cluster): (FederationDomain, ClusterName) =
-            ("acme.mesh".parse().expect("valid"), cluster.parse().expect("valid"));
+        let federation: FederationDomain = "acme.mesh".parse().expect("valid");
+        let cluster: ClusterName = cluster.parse().expect("valid");
         let domain = federation.trust_domain(&cluster);
         let root = RootAuthority::create(&federation, SystemTime::now()).expect("a root");
         let key = PrivateKey::generate().expect("a key");
@@ -138,16 +138,22 @@ impl FakeGateway {
         let address = listener.local_addr().expect("bound");
         let tls = federation.gateway_identity().server_config(ClientAuth::Optional, &[b"h2"]);
         let (seen, watched) = watch::channel(Seen::default());
-        let (authority, workload) = (federation.authority.clone(), federation.workload());
-        let (renewals, form) = (watch::Sender::new(0), watch::Sender::new(FORM));
-        let (renewed, shown) = (renewals.subscribe(), form.subscribe());
+        let authority = federation.authority.clone();
+        let workload = federation.workload();
+        let renewals = watch::Sender::new(0);
+        let form = watch::Sender::new(FORM);
+        let renewed = renewals.subscribe();
+        let shown = form.subscribe();
         let seen = Arc::new(seen);
         let attending = Attending { known, seen, renewals: renewed, form: shown, authority, workload, lifetime };
-        let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
-        let (stopped, tracker) = (stop.clone(), connections.clone());
+        let stop = CancellationToken::new();
+        let connections = TaskTracker::new();
+        let stopped = stop.clone();
+        let tracker = connections.clone();
         let serving = async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (tls, server) = (TlsAcceptor::from(tls.clone()), ControlServer::new(attending.clone()));
+                let tls = TlsAcceptor::from(tls.clone());
+                let server = ControlServer::new(attending.clone());
                 let connection = async move {
                     let Ok(stream) = tls.accept(stream).await else { return };
                     let call = service_fn(move |request| server.clone().call(request));

@@ -44,8 +44,15 @@ struct Peeked {
 impl RequestBody {
     /// An empty body that has ended.
     pub(crate) fn empty() -> Self {
-        let (peeked, incoming, side, held, byte_counter, interims) = Default::default();
-        Self { peeked, incoming, side, held, byte_counter, interims, expects_continue: false }
+        Self {
+            peeked: Default::default(),
+            incoming: Default::default(),
+            side: Default::default(),
+            held: Default::default(),
+            byte_counter: Default::default(),
+            interims: Default::default(),
+            expects_continue: false,
+        }
     }
 
     /// A body that is read as it arrives.
@@ -175,7 +182,8 @@ impl HttpBody for RequestBody {
         // Keep the stream after an idle timeout, because the rest of the body may still arrive. It is discarded on
         // drop.
         if !matches!(frame, Some(Ok(_) | Err(BodyError::Idle))) {
-            (*incoming, *held) = (None, None);
+            *incoming = None;
+            *held = None;
         }
         Poll::Ready(frame)
     }

@@ -47,7 +47,8 @@ impl Coding {
     /// Chooses the framing for `body`, and writes it into the head. `takes_chunks`: the peer speaks HTTP/1.1.
     pub(super) fn choose(headers: &mut HeaderMap, body: &Body, takes_chunks: bool) -> Self {
         let mut fields = headers.get_all(CONTENT_LENGTH).iter();
-        let (field, is_repeated) = (fields.next(), fields.next().is_some());
+        let field = fields.next();
+        let is_repeated = fields.next().is_some();
         // The sender of a streamed body may have declared its length.
         if let Some(length) = body.size_hint().exact().or_else(|| field?.to_str().ok()?.parse().ok()) {
             let mut digits = itoa::Buffer::new();
@@ -187,10 +188,11 @@ mod tests {
         let chunked = [&chunk[..], &chunk, b"0\r\n\r\n"].concat();
         // Up to the end of the first chunk's size line, to the end of its data, and into its CRLF.
         for room in [6, 5_006, 5_007, 5_008] {
-            let (source, (near, mut far)) = (SharedChannel::new(Box::new(duplex(1).0), &chunked), duplex(room));
+            let source = SharedChannel::new(Box::new(duplex(1).0), &chunked);
+            let (near, mut far) = duplex(room);
             let body = Body::streamed(IncomingBody::Http1(source.read_body(Framing::Chunked)));
-            let (channel, mut sending) =
-                (SharedChannel::new(Box::new(near), b""), Http1BodyWriter::new(body, Coding::Chunked));
+            let channel = SharedChannel::new(Box::new(near), b"");
+            let mut sending = Http1BodyWriter::new(body, Coding::Chunked);
             let send = async {
                 poll_fn(|cx| sending.poll(cx, &channel)).await.expect("sent");
                 channel.lock().close();

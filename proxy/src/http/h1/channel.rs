@@ -101,8 +101,10 @@ impl SharedChannel {
     /// A reader of the message's body.
     pub(super) fn read_body(&self, framing: Framing) -> Http1BodyReader {
         let mut channel = self.lock();
-        (channel.body, channel.is_abandoned) = (Decoder::new(framing), false);
-        let (remaining, is_ended) = (channel.body.remaining(), channel.body.is_ended());
+        channel.body = Decoder::new(framing);
+        channel.is_abandoned = false;
+        let remaining = channel.body.remaining();
+        let is_ended = channel.body.is_ended();
         Http1BodyReader { channel: self.clone(), remaining, is_ended }
     }
 }
@@ -135,7 +137,8 @@ impl Channel {
             self.input.extend_from_slice(read.filled());
             read.filled().len()
         };
-        (self.is_over, self.is_bulk) = (self.is_over || count == 0, count >= HEAD_READ);
+        self.is_over = self.is_over || count == 0;
+        self.is_bulk = count >= HEAD_READ;
         Poll::Ready(Ok(count))
     }
 
@@ -165,7 +168,8 @@ impl Channel {
             self.output.extend_from_slice(&data);
             self.output.extend_from_slice(end);
         } else {
-            (self.data, self.end) = (data, end);
+            self.data = data;
+            self.end = end;
         }
     }
 
@@ -314,7 +318,8 @@ impl Http1BodyReader {
         }
         let mut channel = self.channel.lock();
         let part = ready!(channel.poll_part(cx));
-        (self.remaining, self.is_ended) = (channel.body.remaining(), channel.body.is_ended() || part.is_err());
+        self.remaining = channel.body.remaining();
+        self.is_ended = channel.body.is_ended() || part.is_err();
         if self.is_ended {
             channel.is_abandoned = true;
             channel.waiting.take().into_iter().for_each(Waker::wake);

@@ -85,7 +85,8 @@ impl Http1ClientConnection {
     /// response, the rest of the request is sent in the background.
     pub async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, Http1RequestError> {
         let (mut parts, body) = request.into_parts();
-        let (method, headers) = (parts.method.clone(), &mut parts.headers);
+        let method = parts.method.clone();
+        let headers = &mut parts.headers;
         let coding = if body.is_end_stream() {
             // With any other length, the application would read the next request as the body. Methods that usually have
             // a body state that it is empty (RFC 9110 §8.6).
@@ -97,7 +98,8 @@ impl Http1ClientConnection {
             Coding::choose(headers, &body, true)
         };
         let asks_to_switch = headers.contains_key(UPGRADE) || method == Method::CONNECT;
-        let (mut hold, interims) = (Hold::new(headers, body.expects_continue()), body.interims());
+        let mut hold = Hold::new(headers, body.expects_continue());
+        let interims = body.interims();
         {
             let mut channel = self.channel.lock();
             write_request_line(&parts, channel.output());
@@ -118,7 +120,8 @@ impl Http1ClientConnection {
         // A proxy's consent has no framing (RFC 9110 §9.3.6). A response with one is from a server that answers
         // anything, and would read the tunnel's bytes as requests that nobody has checked.
         if method == Method::CONNECT && parts.status.is_success() && framing == Framing::UntilClose {
-            (parts.status, framing) = (StatusCode::SWITCHING_PROTOCOLS, Framing::NONE);
+            parts.status = StatusCode::SWITCHING_PROTOCOLS;
+            framing = Framing::NONE;
         }
         if parts.status == StatusCode::SWITCHING_PROTOCOLS && asks_to_switch {
             self.is_reusable = false;

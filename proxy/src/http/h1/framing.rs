@@ -212,8 +212,10 @@ mod tests {
     /// Decodes a body that arrives in pieces of `step` bytes. Returns its data, the number of trailers, and the bytes
     /// after it.
     fn decode(framing: Framing, bytes: &[u8], step: usize) -> Result<(Vec<u8>, usize, Vec<u8>), FramingError> {
-        let (mut decoder, mut buffer) = (Decoder::new(framing), BytesMut::new());
-        let (mut data, mut trailers) = (Vec::new(), 0);
+        let mut decoder = Decoder::new(framing);
+        let mut buffer = BytesMut::new();
+        let mut data = Vec::new();
+        let mut trailers = 0;
         let mut pieces = bytes.chunks(step.max(1));
         loop {
             let piece = pieces.next();

@@ -236,7 +236,8 @@ fn place_of(buffer: &[u8], part: &[u8]) -> [u32; 2] {
 /// Records the fields' offsets: the fields borrow the buffer, from which the head is about to be split.
 fn record_offsets(buffer: &[u8], fields: &[Header<'_>], offsets: &mut HeadOffsets) {
     offsets.extend(fields.iter().map(|field| {
-        let ([a, b], [c, d]) = (place_of(buffer, field.name.as_bytes()), place_of(buffer, field.value));
+        let [a, b] = place_of(buffer, field.name.as_bytes());
+        let [c, d] = place_of(buffer, field.value);
         [a, b, c, d]
     }));
 }
@@ -366,7 +367,8 @@ mod tests {
 
     /// Parses a head that arrives in pieces of `step` bytes.
     fn read(text: &[u8], step: usize) -> Result<Option<RequestHead>, HeadError> {
-        let (mut reader, mut buffer) = (HeadReader::default(), BytesMut::new());
+        let mut reader = HeadReader::default();
+        let mut buffer = BytesMut::new();
         for piece in text.chunks(step) {
             buffer.extend_from_slice(piece);
             if let Some(head) = reader.request(&mut buffer)? {

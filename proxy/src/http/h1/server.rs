@@ -155,7 +155,9 @@ async fn answer(
     handle: impl Fn(Request<RequestBody>) -> Answering,
 ) -> bool {
     let (mut parts, ()) = request.into_parts();
-    let (version, is_connect, is_head) = (parts.version, parts.method == Method::CONNECT, parts.method == Method::HEAD);
+    let version = parts.version;
+    let is_connect = parts.method == Method::CONNECT;
+    let is_head = parts.method == Method::HEAD;
     let switch = (is_connect || parts.headers.contains_key(UPGRADE)).then(|| UpgradeSender::new(&mut parts.extensions));
     let body = if framing == Framing::NONE {
         RequestBody::empty()

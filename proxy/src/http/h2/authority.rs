@@ -61,7 +61,8 @@ fn without_scheme(block: &[u8]) -> Option<Bytes> {
         if !has_value {
             continue;
         }
-        let (start, length) = (block.len() - rest.len(), *rest.first()?);
+        let start = block.len() - rest.len();
+        let length = *rest.first()?;
         if first & mask == 0 || length & 0x7f > ONE_BYTE_LENGTH_MAX {
             return None;
         }

@@ -108,7 +108,8 @@ impl Sender {
     ) -> Result<(Self, Http2ClientConnection), h2::Error> {
         let (io, liveness) = Http2Transport::new(io, !matches!(server, ServerKind::Application));
         let flow = if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None };
-        let (mut builder, window) = (Builder::new(), FlowWindow::current());
+        let mut builder = Builder::new();
+        let window = FlowWindow::current();
         builder
             .enable_push(false)
             .initial_window_size(window.bytes())
@@ -143,7 +144,8 @@ impl Sender {
             parts.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
         }
         let hold = Hold::new(&mut parts.headers, body.expects_continue());
-        let (is_connect, interims) = (parts.method == Method::CONNECT, body.interims());
+        let is_connect = parts.method == Method::CONNECT;
+        let interims = body.interims();
         let sent = self.0.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
         let (response, stream) = sent.map_err(Http2RequestError::NotSent)?;
         let outgoing = match is_over {

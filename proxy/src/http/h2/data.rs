@@ -34,8 +34,8 @@ pub(super) struct DataReader {
 impl DataReader {
     pub(super) fn new(stream: RecvStream, mut meter: Option<StreamMeter>) -> Self {
         meter.iter_mut().for_each(|meter| meter.set_may_have_unread(true));
-        let (joined, small_windows) = (BytesMut::new(), None);
-        Self { stream, joined, has_messages: false, end: None, meter, released: 0, small_windows }
+        let joined = BytesMut::new();
+        Self { stream, joined, has_messages: false, end: None, meter, released: 0, small_windows: None }
     }
 
     /// Joins small frames that arrive while the stream is not being read: `h2` closes a connection on which too many

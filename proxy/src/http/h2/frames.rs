@@ -95,7 +95,9 @@ impl<F: FrameFilter> FilteredStream<F> {
                 Some((len, true)) if len <= self.read_buffer.len() => {
                     let mut whole = self.read_buffer.split_to(len).freeze();
                     whole.advance(3);
-                    let (kind, flags, stream) = (whole.get_u8(), whole.get_u8(), whole.get_u32().to_be_bytes());
+                    let kind = whole.get_u8();
+                    let flags = whole.get_u8();
+                    let stream = whole.get_u32().to_be_bytes();
                     let replaced = self.filter.rewrite_frame(Frame { kind, flags, stream, payload: whole }).encode();
                     self.passthrough_len = replaced.len();
                     self.read_buffer = BytesMut::from(&[&replaced, &self.read_buffer[..]].concat()[..]);
@@ -126,7 +128,8 @@ impl<F: FrameFilter> ByteStream for FilteredStream<F> {}
 
 impl<F: FrameFilter> AsyncRead for FilteredStream<F> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buf.filled().len());
+        let this = self.get_mut();
+        let before = buf.filled().len();
         if this.read_buffer.is_empty() {
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
             let passed = before + this.scan_passthrough(&buf.filled()[before..]);
@@ -209,8 +212,11 @@ mod tests {
             let frames: Vec<Frame> = frames.into_iter().map(frame).collect();
             let changed = frames.iter().cloned().map(|frame| if frame.kind == 1 { Doubling.rewrite_frame(frame) } else { frame });
             let bytes = |frames: Vec<Frame>| [1; PREFACE_LEN].into_iter().chain(frames.iter().flat_map(Frame::encode)).collect();
-            let (expected, sent): (Vec<u8>, Vec<u8>) = (bytes(changed.collect()), bytes(frames));
-            let ((near, mut far), mut heard, mut piece) = (duplex(1 << 16), Vec::new(), vec![0; read]);
+            let expected: Vec<u8> = bytes(changed.collect());
+            let sent: Vec<u8> = bytes(frames);
+            let (near, mut far) = duplex(1 << 16);
+            let mut heard = Vec::new();
+            let mut piece = vec![0; read];
             let mut filtered = FilteredStream::new(Box::new(near), PREFACE_LEN, Doubling);
             for chunk in sent.chunks(written) {
                 far.write_all(chunk).now_or_never().expect("room").expect("written");

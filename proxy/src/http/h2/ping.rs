@@ -60,8 +60,9 @@ impl Pinger {
         window: &mut FlowWindow,
     ) -> Self {
         let tuning = flow.map(|flow| {
-            let (growth, extra_window, last_sample) =
-                (WindowGrowth::new(&BUDGET), window.enable_growth(), (Instant::now(), 0));
+            let growth = WindowGrowth::new(&BUDGET);
+            let extra_window = window.enable_growth();
+            let last_sample = (Instant::now(), 0);
             Box::new(WindowTuning { flow, growth, extra_window, last_sample, is_busy: false, settling_pings_left: 0 })
         });
         Self { pings, liveness, tuning }
@@ -75,7 +76,8 @@ impl Pinger {
         mut on_step: impl FnMut(PingWait) -> ControlFlow<()>,
     ) -> Option<Duration> {
         let Some(pings) = &mut self.pings else { return pending().await };
-        let (sent, mut signs) = (Instant::now(), self.liveness.activity_count());
+        let sent = Instant::now();
+        let mut signs = self.liveness.activity_count();
         let mut silence = PingWait { since: sent, lasted: Duration::ZERO };
         let mut answer = pin!(pings.ping(Ping::opaque()));
         loop {

@@ -107,7 +107,8 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), flow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
-    let ((io, signs), mut window) = (Http2Transport::new(io, carries.is_session()), FlowWindow::current());
+    let (io, signs) = Http2Transport::new(io, carries.is_session());
+    let mut window = FlowWindow::current();
     let io = if carries == PeerKind::OtherCluster { io.with_lingering_close() } else { io };
     let opened = tokio::select! {
         opened = builder(carries, window.bytes()).handshake::<_, Bytes>(io) => opened,
@@ -119,7 +120,9 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     };
     let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
     let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
-    let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
+    let mut drain = OnWake::new(drain);
+    let mut is_draining = false;
+    let mut was_idle = false;
     let mut resizing = OnWake::new(window.next_window(true));
     loop {
         let accepted = tokio::select! {
@@ -183,7 +186,9 @@ impl ServerExchange {
         flow: Option<&Arc<SessionFlow>>,
     ) -> (Request<RequestBody>, Self) {
         let (mut parts, incoming) = request.into_parts();
-        let (is_head, expects, interims) = (parts.method == Method::HEAD, expects(&parts.headers), Interims::default());
+        let is_head = parts.method == Method::HEAD;
+        let expects = expects(&parts.headers);
+        let interims = Interims::default();
         let (body, tunnel) = if parts.method == Method::CONNECT {
             (RequestBody::empty(), Some((UpgradeSender::new(&mut parts.extensions), incoming)))
         } else if incoming.is_end_stream() {

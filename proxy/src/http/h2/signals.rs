@@ -62,7 +62,8 @@ struct SignalFrames(Signals);
 impl Signals {
     /// Wraps the stream of a session, on the called side if `is_server`.
     pub(crate) fn wrap_stream(stream: BoxedStream, is_server: bool) -> (BoxedStream, Self) {
-        let ((outgoing, to_send), (received, incoming)) = (mpsc::channel(1), mpsc::channel(1));
+        let (outgoing, to_send) = mpsc::channel(1);
+        let (received, incoming) = mpsc::channel(1);
         let frames = SignalFrames(Self { outgoing: received, incoming: to_send });
         (
             Box::new(FilteredStream::new(stream, if is_server { PREFACE_LEN } else { 0 }, frames)),

@@ -56,12 +56,13 @@ async fn connections_are_accepted_without_nagles_delay() {
     let listener =
         LimitedListener::bind("127.0.0.1:0".parse().expect("valid"), Direction::Inbound).expect("a free port");
     let _client = TcpStream::connect(listener.local_addr()).await.expect("connected");
-    let (metrics, shutdown) =
-        (Metrics::register(&mut prometheus_client::registry::Registry::default()), CancellationToken::new());
+    let metrics = Metrics::register(&mut prometheus_client::registry::Registry::default());
+    let shutdown = CancellationToken::new();
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let stop = shutdown.clone();
     let handle = |accepted: AcceptedConnection| {
-        let (sender, stop) = (sender.clone(), stop.clone());
+        let sender = sender.clone();
+        let stop = stop.clone();
         async move {
             sender.send(accepted.stream.kernel_socket().expect("a socket").nodelay()).expect("heard");
             stop.cancel();

@@ -117,7 +117,9 @@ impl<'a> CopyDirection<'a> {
 
     fn record_write_error(&mut self, error: io::Error) {
         self.stage = if self.stage == LaneState::Open { LaneState::Discarding } else { LaneState::Ended };
-        (self.write_error, self.buffer, self.written) = (Some(error), BytesMut::new(), 0);
+        self.write_error = Some(error);
+        self.buffer = BytesMut::new();
+        self.written = 0;
     }
 
     /// Copies bytes until the source or the sink would block. `is_source_reset` is the other direction's
@@ -255,7 +257,8 @@ impl<'a> CopyDirection<'a> {
 
     /// Discards data until the source ends: a peer may read only after it has sent everything.
     fn discard_until_eof(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> Poll<()> {
-        let (mut space, before) = ([0; 4 * 1024], self.discarded);
+        let mut space = [0; 4 * 1024];
+        let before = self.discarded;
         while self.discarded - before < DISCARDED_PER_POLL_MAX {
             let mut buffer = ReadBuf::new(&mut space);
             if ready!(from.as_mut().poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
@@ -325,7 +328,8 @@ mod tests {
         assert_eq!((sizes[1], sizes[2], sizes.last()), (BUFFER_MAX, BUFFER_MAX, Some(&BUFFER_MIN)));
         assert!(lane.buffer.capacity() < 2 * BUFFER_MIN);
 
-        let (halved, full) = ([100; SMALL_FILLS_BEFORE_SHRINK as usize], [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX]);
+        let halved = [100; SMALL_FILLS_BEFORE_SHRINK as usize];
+        let full = [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX];
         for filled in full.into_iter().chain(halved).chain(full) {
             lane.buffer.resize(filled.min(lane.size), 0);
             lane.resize_buffer();
@@ -352,7 +356,8 @@ mod tests {
     async fn source_of_small_messages_is_polled_while_sink_is_stalled() {
         let (_client, left) = duplex(64);
         let mut lane = CopyDirection::new(ProgressCounter::default(), None);
-        let (mut chatty, mut left) = (pin!(EndlessMessages(0)), pin!(left));
+        let mut chatty = pin!(EndlessMessages(0));
+        let mut left = pin!(left);
         poll_fn(|cx| Poll::Ready(lane.advance(cx, chatty.as_mut(), left.as_mut(), false))).await.expect("unbroken");
         assert!(!lane.is_done_writing() && chatty.0 > 0);
     }

@@ -48,7 +48,8 @@ fn unwritable_stream(answer: DuplexStream) -> impl ByteStream {
 
 #[tokio::test]
 async fn bytes_arrive_in_order_and_half_close_leaves_other_direction_open() {
-    let ((mut client, left), (right, mut server)) = (duplex(1 << 20), duplex(1 << 16));
+    let (mut client, left) = duplex(1 << 20);
+    let (right, mut server) = duplex(1 << 16);
     let copying = start(left, right, None);
     let sent: Vec<u8> = (0..3_000_000_u32).map(|number| number.to_le_bytes()[(number % 4) as usize]).collect();
     let sending = async {
@@ -59,7 +60,8 @@ async fn bytes_arrive_in_order_and_half_close_leaves_other_direction_open() {
         }
         client.shutdown().await
     };
-    let (mut heard, mut answer) = (Vec::new(), String::new());
+    let mut heard = Vec::new();
+    let mut answer = String::new();
     tokio::try_join!(sending, server.read_to_end(&mut heard)).expect("copied");
     assert!(heard == sent, "{} of {} bytes", heard.len(), sent.len());
     server.write_all(b"answer").await.expect("still open");
@@ -72,7 +74,8 @@ async fn bytes_arrive_in_order_and_half_close_leaves_other_direction_open() {
 #[tokio::test]
 async fn slow_reader_receives_all_data_before_the_reset() {
     const RESPONSE_LEN: usize = 8 << 20;
-    let ((mut client, left), mut heard) = (socket_pair().await, Vec::new());
+    let (mut client, left) = socket_pair().await;
+    let mut heard = Vec::new();
     let answer = tokio::io::repeat(1).take(RESPONSE_LEN as u64).chain(FailingSource(b"", RESET));
     let copying = start(left, join(answer, sink()), None);
     sleep(Duration::from_millis(50)).await;
@@ -82,7 +85,8 @@ async fn slow_reader_receives_all_data_before_the_reset() {
 
 #[tokio::test(start_paused = true)]
 async fn response_is_delivered_when_writing_the_request_fails() {
-    let ((mut client, left), (mut server, right)) = (duplex(64), duplex(64));
+    let (mut client, left) = duplex(64);
+    let (mut server, right) = duplex(64);
     client.write_all(b"question").await.expect("written");
     let copying = start(left, unwritable_stream(right), None);
     tokio::task::yield_now().await;
@@ -95,12 +99,14 @@ async fn response_is_delivered_when_writing_the_request_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_times_out_when_one_side_failed_and_the_other_is_stalled() {
-    let ((mut client, left), (mut server, right)) = (duplex(1 << 10), duplex(8));
+    let (mut client, left) = duplex(1 << 10);
+    let (mut server, right) = duplex(8);
     client.write_all(&[0; 512]).await.expect("written");
     // Both directions stall: the client stops reading the response, and the server does not read until it has sent the
     // whole response.
     server.write_all(b"answer").await.expect("written");
-    let (begun, (unread, _server)) = (Instant::now(), duplex(4));
+    let begun = Instant::now();
+    let (unread, _server) = duplex(4);
     let copies = [
         start(unwritable_stream(left), right, None),
         start(join(FailingSource(FINAL_BYTES, RESET), sink()), unread, None),
@@ -113,9 +119,12 @@ async fn copy_times_out_when_one_side_failed_and_the_other_is_stalled() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_ends_at_once_on_local_abort_or_endless_writes_to_closed_peer() {
-    let (begun, (left, _client), denied) = (Instant::now(), duplex(64), io::ErrorKind::PermissionDenied);
+    let begun = Instant::now();
+    let (left, _client) = duplex(64);
+    let denied = io::ErrorKind::PermissionDenied;
     assert_eq!(error_of(start(left, join(FailingSource(FINAL_BYTES, denied), sink()), None)).await, denied);
-    let (endless, gone) = (join(tokio::io::repeat(0), sink()), duplex(1).0);
+    let endless = join(tokio::io::repeat(0), sink());
+    let gone = duplex(1).0;
     assert_eq!(error_of(start(endless, unwritable_stream(gone), None)).await, io::ErrorKind::BrokenPipe);
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
@@ -123,7 +132,8 @@ async fn copy_ends_at_once_on_local_abort_or_endless_writes_to_closed_peer() {
 #[tokio::test(start_paused = true)]
 async fn bytes_read_from_server_are_bounded_after_client_disconnects() {
     pace_clock();
-    let ((client, left), (mut server, right)) = (socket_pair().await, socket_pair().await);
+    let (client, left) = socket_pair().await;
+    let (mut server, right) = socket_pair().await;
     let copying = start(left, right, None);
     let flooding = tokio::spawn(async move {
         let mut sent = 0_usize;
@@ -142,7 +152,8 @@ async fn bytes_read_from_server_are_bounded_after_client_disconnects() {
 
 #[tokio::test(start_paused = true)]
 async fn connection_times_out_only_if_idle_and_a_timeout_is_set() {
-    let ((mut client, left), (right, mut server)) = (duplex(64), duplex(64));
+    let (mut client, left) = duplex(64);
+    let (right, mut server) = duplex(64);
     let copying = start(left, right, Some(Duration::from_secs(16)));
     for _ in 0..5 {
         sleep(Duration::from_secs(15)).await;
@@ -153,7 +164,8 @@ async fn connection_times_out_only_if_idle_and_a_timeout_is_set() {
     assert_eq!(error_of(copying).await, io::ErrorKind::TimedOut);
     assert!((16..=18).contains(&last.elapsed().as_secs()), "{:?}", last.elapsed());
 
-    let ((mut client, left), (right, _server)) = (duplex(64), duplex(64));
+    let (mut client, left) = duplex(64);
+    let (right, _server) = duplex(64);
     let copying = start(left, right, None);
     sleep(100 * IDLE_MAX).await;
     client.shutdown().await.expect("half closed");

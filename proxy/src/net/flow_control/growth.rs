@@ -142,8 +142,8 @@ mod tests {
 
     /// Returns a sample of one second at `mbit` Mbit/s, with an RTT of `millis`.
     fn one_second_sample(mbit: u64, millis: u64, buffering_streams: u64) -> BdpSample {
-        let (elapsed, round_trip) = (Duration::from_secs(1), Duration::from_millis(millis));
-        BdpSample { bytes: mbit * 125_000, elapsed, round_trip, buffering_streams }
+        let round_trip = Duration::from_millis(millis);
+        BdpSample { bytes: mbit * 125_000, elapsed: Duration::from_secs(1), round_trip, buffering_streams }
     }
 
     #[test]
@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn queueing_delay_does_not_grow_the_window() {
-        let (budget, now) = (Budget::new(), Instant::now());
+        let budget = Budget::new();
+        let now = Instant::now();
         let mut growth = WindowGrowth::new(&budget);
         assert_eq!(growth.update(one_second_sample(0, 80, 0), now), 0);
         assert_eq!(growth.update(one_second_sample(20, 900, 0), now + Duration::from_secs(1)), 0);
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn idle_window_shrinks_after_the_shrink_delay() {
-        let (budget, now) = (Budget::new(), Instant::now());
+        let budget = Budget::new();
+        let now = Instant::now();
         let mut growth = WindowGrowth::new(&budget);
         growth.update(one_second_sample(250, 80, 0), now);
         assert_eq!(growth.update(one_second_sample(0, 80, 0), now + SHRINK_DELAY / 2), 7 * MIB);
@@ -178,7 +180,8 @@ mod tests {
 
     #[test]
     fn sessions_get_equal_shares_of_the_budget() {
-        let (budget, now) = (Budget::new(), Instant::now());
+        let budget = Budget::new();
+        let now = Instant::now();
         let mut all: Vec<WindowGrowth<'_>> = (0..8).map(|_| WindowGrowth::new(&budget)).collect();
         let mut round =
             || all.iter_mut().map(|one| one.update(one_second_sample(1_000, 200, 0), now) / MIB).collect::<Vec<_>>();
@@ -191,8 +194,10 @@ mod tests {
 
     #[test]
     fn readers_that_stall_after_a_fast_start_stay_within_the_budget() {
-        let (budget, mut now) = (Budget::new(), Instant::now());
-        let (mut stalled, mut held) = (Vec::new(), 0);
+        let budget = Budget::new();
+        let mut now = Instant::now();
+        let mut stalled = Vec::new();
+        let mut held = 0;
         for _ in 0..100 {
             let mut growth = WindowGrowth::new(&budget);
             held += u64::from(growth.update(one_second_sample(1_000, 200, 0), now));

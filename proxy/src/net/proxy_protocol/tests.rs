@@ -20,7 +20,8 @@ fn field(kind: u8, value: &[u8]) -> Vec<u8> {
 const IPV4: [u8; 12] = [192, 0, 2, 1, 198, 51, 100, 1, 0xDC, 0x04, 0x01, 0xBB];
 
 fn ipv6() -> Vec<u8> {
-    let (source, destination): (Ipv6Addr, Ipv6Addr) = ("2001:db8::1".parse().expect("valid"), Ipv6Addr::LOCALHOST);
+    let source: Ipv6Addr = "2001:db8::1".parse().expect("valid");
+    let destination = Ipv6Addr::LOCALHOST;
     [&source.octets()[..], &destination.octets(), &[0xDC, 0x04, 0x01, 0xBB]].concat()
 }
 
@@ -32,7 +33,8 @@ fn whole(source: Option<&str>, bytes: &[u8]) -> Result<ProxyHeaderProgress, Prox
 /// Valid headers, with their source addresses.
 fn good() -> Vec<(Vec<u8>, Option<&'static str>)> {
     let longest = "PROXY UNKNOWN ffff:f...f:ffff ffff:f...f:ffff 65535 65535";
-    let (four, six) = (Some("192.0.2.1:56324"), Some("[2001:db8::1]:56324"));
+    let four = Some("192.0.2.1:56324");
+    let six = Some("[2001:db8::1]:56324");
     let fields = [field(0x01, b"h2"), field(0x02, b"reviews"), field(0xEA, &[1; 40]), field(0x04, &[])].concat();
     let checked = {
         let mut bytes =

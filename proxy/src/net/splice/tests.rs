@@ -45,7 +45,8 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
     const SIZE: usize = 8 << 20;
     let pattern =
         |seed: usize| (0..SIZE).map(|i| u8::try_from((i * 31 + i / 977 + seed) % 251).expect("small")).collect();
-    let (there, back): (Vec<u8>, Vec<u8>) = (pattern(1), pattern(2));
+    let there: Vec<u8> = pattern(1);
+    let back: Vec<u8> = pattern(2);
     let (client, client_side) = pair().await;
     let (upstream_side, server) = pair().await;
     let relaying =

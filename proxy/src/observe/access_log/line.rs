@@ -199,7 +199,8 @@ impl LineFormatter<'_> {
 
     /// Writes the outcome's fields in JSON.
     fn response(&mut self) {
-        let (Details { attempts, reason, .. }, CompletedCall { outcome, lengths, .. }) = (self.details, self.ended);
+        let Details { attempts, reason, .. } = self.details;
+        let CompletedCall { outcome, lengths, .. } = self.ended;
         self.number(outcome.code.into());
         if outcome.flag == NONE && reason.is_none() && *attempts > 0 {
             // The common case.
@@ -225,8 +226,8 @@ impl LineFormatter<'_> {
 
     /// Writes the line in Istio's default format.
     fn text(&mut self) {
-        let (Details { client, upstream, reason, port, .. }, CompletedCall { outcome, lengths, .. }) =
-            (self.details, self.ended);
+        let Details { client, upstream, reason, port, .. } = self.details;
+        let CompletedCall { outcome, lengths, .. } = self.ended;
         self.add("[");
         self.start(TIME);
         if self.ended.is_connection() {
@@ -281,7 +282,8 @@ impl LineFormatter<'_> {
         LAST.with_borrow_mut(|last| {
             let now = began.as_secs().cast_signed();
             if last.second != now {
-                (last.second, last.start) = (now, start(now));
+                last.second = now;
+                last.start = start(now);
             }
             write_number(&mut last.start[TIME + 20..TIME + 23], began.subsec_millis());
             self.text.extend_from_slice(&last.start[from..]);

@@ -38,7 +38,8 @@ impl TraceContext {
     /// Reads the first format present: W3C's, a single `b3`, or several `x-b3-*`. A malformed one counts as absent.
     pub(super) fn read(headers: &HeaderMap) -> Self {
         let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-        let (single, several) = (text(&B3), text(&B3_TRACE).or(text(&B3_SAMPLED)).or(text(&B3_FLAGS)));
+        let single = text(&B3);
+        let several = text(&B3_TRACE).or(text(&B3_SAMPLED)).or(text(&B3_FLAGS));
         let formats = Formats { single: single.is_some(), multiple: several.is_some() };
         let parents = headers.get_all(TRACE_PARENT).iter().count();
         let parent = text(&TRACE_PARENT).filter(|_| parents == 1).and_then(parse_trace_parent);
@@ -85,7 +86,8 @@ fn hex<const LEN: usize>(text: &str) -> Option<u128> {
 fn parse_trace_parent(text: &str) -> Option<TraceContext> {
     let mut fields = text.trim().split('-');
     let version = fields.next().filter(|version| version.len() == 2 && *version != "ff")?;
-    let (trace, span) = (hex::<32>(fields.next()?)?, hex::<16>(fields.next()?)?);
+    let trace = hex::<32>(fields.next()?)?;
+    let span = hex::<16>(fields.next()?)?;
     let flags = fields.next().filter(|flags| flags.len() == 2)?;
     if version == "00" && fields.next().is_some() {
         return None;
@@ -171,7 +173,8 @@ mod tests {
         let fields = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("valid")));
         let mut headers: HeaderMap = fields.into_iter().collect();
         TraceContext::read(&headers).formats.write(&mut headers, 10, 11, true);
-        let (trace, span) = (format!("{:032x}", 10), format!("{:016x}", 11));
+        let trace = format!("{:032x}", 10);
+        let span = format!("{:016x}", 11);
         assert_eq!(headers["traceparent"], format!("00-{trace}-{span}-01"));
         assert_eq!(headers["b3"], format!("{trace}-{span}-1"));
         assert!(headers["x-b3-traceid"] == trace && headers["x-b3-spanid"] == span && headers["x-b3-sampled"] == "1");

@@ -203,7 +203,8 @@ mod tests {
         let trace = Trace { id: 1, parent: Some(2), span: 3, began: SystemTime::now(), formats: Formats::default() };
         let headers = [("host", "reviews:9080"), ("x-user", "ada")];
         let headers = headers.map(|(name, value)| (name.parse().expect("valid"), value.parse().expect("valid")));
-        let (uri, headers) = ("/api?token=secret".parse().expect("valid"), headers.into_iter().collect());
+        let uri = "/api?token=secret".parse().expect("valid");
+        let headers = headers.into_iter().collect();
         let finished = Finished {
             trace: &trace,
             span: 4,

@@ -75,7 +75,8 @@ fn bearer(token: &str) -> Request<()> {
 
 #[test]
 fn a_token_is_valid_by_a_key_of_its_issuer_until_its_end() {
-    let (key, other) = (Key::new("a"), Key::new("a"));
+    let key = Key::new("a");
+    let other = Key::new("a");
     let rule = rule(&[&key]);
     let ann = Ok(Some(format!("{ISSUER}/ann")));
     assert_eq!(principal(&[&rule], request("/", &[])), Ok(None), "only policies require one");
@@ -114,8 +115,10 @@ fn a_token_has_to_be_for_one_of_the_audiences() {
 fn every_token_has_to_be_valid() {
     let key = Key::new("a");
     let rule = rule(&[&key]);
-    let (valid, forged) = (key.token(ISSUER, LATER), Key::new("a").token(ISSUER, LATER));
-    let (valid_bearer, forged_bearer) = (format!("bearer {valid}"), format!("Bearer {forged}"));
+    let valid = key.token(ISSUER, LATER);
+    let forged = Key::new("a").token(ISSUER, LATER);
+    let valid_bearer = format!("bearer {valid}");
+    let forged_bearer = format!("Bearer {forged}");
     for (target, headers) in [
         ("/".to_owned(), vec![("authorization", &valid_bearer), ("authorization", &forged_bearer)]),
         (format!("/?access_token={forged}"), vec![("authorization", &valid_bearer)]),

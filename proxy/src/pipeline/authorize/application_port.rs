@@ -30,7 +30,8 @@ impl ApplicationPort {
         if exchange.is_some_and(|exchange| exchange.is_connect) {
             return Err(BadRequest::NoPort.into());
         }
-        let (view, own) = (connection.plane.view(), connection.plane.identity().id());
+        let view = connection.plane.view();
+        let own = connection.plane.identity().id();
         let judged = exchange.map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
         let request = AccessRequest {
             caller: connection.identify_caller(&view, exchange),
@@ -42,7 +43,8 @@ impl ApplicationPort {
         };
         let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
         let permitted = evaluate_policies(view.access_rules_for(target, request.port), &request)?;
-        let (addresses, protocol) = (vec![self.application], self.protocol);
+        let addresses = vec![self.application];
+        let protocol = self.protocol;
         let endpoints = LocalEndpoints {
             addresses,
             protocol,

@@ -49,7 +49,8 @@ impl DirectCall<'_> {
 
     fn authorize(&self, plane: &DataPlane, gateways: &str) -> Result<(), Error> {
         let Self { destination: ServiceDestination { service, port, .. }, endpoint, client, .. } = *self;
-        let (view, workload) = (plane.view(), Some(&endpoint.workload));
+        let view = plane.view();
+        let workload = Some(&endpoint.workload);
         let app_port = *endpoint.ports.get(&port.port).unwrap_or(&port.port);
         // Authenticate a copy of the request, because Istio's sidecar needs the tokens that the JWT rules remove.
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);

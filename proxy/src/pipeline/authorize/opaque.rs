@@ -36,7 +36,8 @@ impl Connection {
 
     /// Whether an `appProtocol` restricts inbound traffic to `application` to HTTP requests.
     pub(in crate::pipeline) fn is_http_only(&self, application: SocketAddr) -> bool {
-        let (view, own) = (self.plane.view(), self.plane.identity().id());
+        let view = self.plane.view();
+        let own = self.plane.identity().id();
         let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
         let promises = |view: &View, address, namespace| {
             view.declared_http_protocol(SocketAddr::new(address, application.port()), namespace).is_some()

@@ -86,7 +86,8 @@ impl Exchange {
     /// Starts this data plane's span, if the trace is sampled. The ingress ignores the client's sampling decision.
     pub(crate) fn start_span(&mut self, connection: &Connection) {
         if !self.is_connect {
-            let (plane, trusts) = (&connection.plane, !matches!(connection.scope, ConnectionScope::Routes(_)));
+            let plane = &connection.plane;
+            let trusts = !matches!(connection.scope, ConnectionScope::Routes(_));
             let side = SpanPosition { is_client: connection.is_caller_side(), trusts_sampling: trusts };
             self.trace = plane.telemetry().trace(self.request.headers_mut(), side, || plane.balancer().random());
         }

@@ -64,7 +64,8 @@ impl OutboundPolicy {
     ) -> Result<(), Error> {
         let view = plane.view();
         let Some(egress) = view.egress.as_ref().filter(|_| self.is_registry_only(&view)) else { return Ok(()) };
-        let (own, hosts) = (plane.identity().id(), hosts());
+        let own = plane.identity().id();
+        let hosts = hosts();
         let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
         if hosts.iter().any(|host| egress.lists(own, namespace, host, port)) {
             return Ok(());
@@ -181,10 +182,21 @@ impl Listener {
             IngressSecurity::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
             _ => ConnectionLimit::new(ListenerLimits::ingress_requests(plane.client_limits()), Gauge::default()),
         });
-        let (tls, passthrough, drain) = (tls.map(TlsAcceptor::from), Passthrough::default(), SessionDrain::default());
+        let tls = tls.map(TlsAcceptor::from);
         let latency = plane.metrics().latency.get_or_create(&DirectionLabels { direction: role.direction() }).clone();
-        let (logged, offers, callers) = Default::default();
-        Self { role, port, trusted_proxies, tls, requests, logged, passthrough, drain, offers, callers, latency }
+        Self {
+            role,
+            port,
+            trusted_proxies,
+            tls,
+            requests,
+            logged: Default::default(),
+            passthrough: Passthrough::default(),
+            drain: SessionDrain::default(),
+            offers: Default::default(),
+            callers: Default::default(),
+            latency,
+        }
     }
 
     pub(crate) fn direction(&self) -> Direction {

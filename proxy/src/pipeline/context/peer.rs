@@ -172,9 +172,10 @@ impl PeerSession {
         let own = plane.view().site.trust_domain();
         let (service, label) = own.service_of_sni(sni).ok_or_else(|| SessionRefusal::Misdirected(sni.to_owned()))?;
         let selection = label.map(Selection::from);
-        let (client_certificate, expired) = (OnceLock::new(), CancellationToken::new());
-        let (host, last_pair) = (service.host(), SessionPair::default());
-        Ok(Self { peer, service, host, selection, client_certificate, last_pair, expired })
+        let client_certificate = OnceLock::new();
+        let expired = CancellationToken::new();
+        let host = service.host();
+        Ok(Self { peer, service, host, selection, client_certificate, last_pair: SessionPair::default(), expired })
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.
@@ -198,8 +199,8 @@ impl PeerSession {
     ) -> Arc<Pair> {
         let stands_in = matches!(site, InboundTarget::Gateway);
         let find = |description: Option<&_>| {
-            let (called, caller) =
-                (CalledDestination::Service(self.service.clone()), PairEnd::of_peer(self.peer.id(), description));
+            let called = CalledDestination::Service(self.service.clone());
+            let caller = PairEnd::of_peer(self.peer.id(), description);
             plane.observer().inbound_pair(protocol, called, caller, stands_in)
         };
         self.last_pair.get(description, protocol, find)

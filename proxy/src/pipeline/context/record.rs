@@ -67,7 +67,9 @@ pub(crate) struct RequestPeer {
 impl RequestPeer {
     /// Notes an attempt at `upstream`, which is in `cluster`.
     pub(crate) fn record_attempt(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
-        (self.cluster, self.pair, self.upstream) = (Some(cluster.clone()), None, Some(upstream.address()));
+        self.cluster = Some(cluster.clone());
+        self.pair = None;
+        self.upstream = Some(upstream.address());
         self.attempts = self.attempts.saturating_add(1);
     }
 
@@ -81,7 +83,8 @@ impl RequestPeer {
         if self.cluster.as_ref() != Some(cluster) {
             self.cluster = Some(cluster.clone());
         }
-        (self.pair, self.upstream) = (pair, Some(upstream.address()));
+        self.pair = pair;
+        self.upstream = Some(upstream.address());
     }
 }
 
@@ -142,12 +145,15 @@ impl RequestRecord {
 
     /// Records the called service and port.
     pub(crate) fn set_service(&mut self, service: &ServiceName, port: u16) {
-        (self.service, self.port) = (CalledDestination::Service(service.clone()), port);
+        self.service = CalledDestination::Service(service.clone());
+        self.port = port;
     }
 
     /// Records the address of the application that gets the request.
     pub(crate) fn set_application(&mut self, address: SocketAddr) {
-        (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
+        self.other.upstream = Some(address);
+        self.port = address.port();
+        self.other.attempts = 1;
     }
 
     /// Returns a future that completes when the local instance that responded [leaves its
@@ -168,7 +174,8 @@ impl RequestRecord {
 
     /// Records the called external host, by its name in the ServiceEntry if it has one.
     pub(crate) fn set_external(&mut self, name: Option<Arc<str>>, port: u16) {
-        (self.service, self.port) = (name.map_or(CalledDestination::Passthrough, CalledDestination::External), port);
+        self.service = name.map_or(CalledDestination::Passthrough, CalledDestination::External);
+        self.port = port;
     }
 
     pub(crate) fn protocol(&self) -> CallProtocol {

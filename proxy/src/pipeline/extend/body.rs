@@ -70,22 +70,20 @@ pub(super) struct Changed<B> {
 
 impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Changed<B> {
     pub(super) fn new(visit: Arc<PluginStreamState>, inbox: Inbox, is_response: bool, source: B) -> Self {
-        let (ready, trailers, shown) = Default::default();
-        let [is_last, is_waiting, is_over, is_bypassed, is_resized] = [false; 5];
         Self {
             visit,
             inbox,
             is_response,
             source,
-            ready,
+            ready: Default::default(),
             held: 0,
-            is_last,
-            trailers,
-            shown,
-            is_waiting,
-            is_over,
-            is_bypassed,
-            is_resized,
+            is_last: false,
+            trailers: Default::default(),
+            shown: Default::default(),
+            is_waiting: false,
+            is_over: false,
+            is_bypassed: false,
+            is_resized: false,
         }
     }
 
@@ -98,9 +96,11 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
     /// once the plug-in releases them.
     pub(super) async fn send_headers(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, PluginAbort> {
         let has_length = may_be_read && self.source.size_hint().exact().is_some_and(|length| length > 0);
-        let (mut part, mut end) = (Part { headers: Some(headers), ..Part::default() }, None);
+        let mut part = Part { headers: Some(headers), ..Part::default() };
+        let mut end = None;
         if self.source.is_end_stream() {
-            (part.is_last, self.is_last) = (true, true);
+            part.is_last = true;
+            self.is_last = true;
         } else if may_be_read && let Some(frame) = self.source.frame().now_or_never() {
             // A body that ends without bytes is still shown as a body: its end goes in a separate part.
             let is_end = frame.is_none();
@@ -125,7 +125,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
     }
 
     fn send_part(&mut self, part: Part) {
-        (self.is_waiting, self.shown) = (true, self.shown.wrapping_add(1));
+        self.is_waiting = true;
+        self.shown = self.shown.wrapping_add(1);
         self.visit.link.send(self.visit.stream_id, ToPlugin::Part(Part { is_response: self.is_response, ..part }));
     }
 
@@ -200,7 +201,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         self.ready.extend(held.into_iter().map(Frame::data));
         self.held = 0;
         self.ready.extend(self.trailers.take().map(Frame::trailers));
-        (self.is_bypassed, self.is_over) = (true, self.is_last);
+        self.is_bypassed = true;
+        self.is_over = self.is_last;
         Ok(())
     }
 
@@ -282,7 +284,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         if !self.is_over {
             return None;
         }
-        let (mut pieces, mut trailers) = (Vec::new(), None);
+        let mut pieces = Vec::new();
+        let mut trailers = None;
         for frame in self.ready.drain(..) {
             match frame.into_data() {
                 Ok(data) => pieces.push(data),

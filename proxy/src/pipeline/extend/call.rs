@@ -52,7 +52,8 @@ impl DataPlane {
 /// Sends a plug-in's request, and passes the answer to the plug-in.
 async fn call_for_plugin(plane: DataPlane, link: Arc<PluginLink>, stream: u32, call: Call) {
     let deadline = Instant::now() + Duration::from_millis(call.timeout.into());
-    let (number, upstream) = (call.call, call.upstream.clone());
+    let number = call.call;
+    let upstream = call.upstream.clone();
     let answered = timeout_at(deadline, Box::pin(send_plugin_call(&plane, call, deadline))).await;
     let answer =
         answered.unwrap_or_else(|_| Err("no answer within the timeout of the call".into())).unwrap_or_else(|reason| {

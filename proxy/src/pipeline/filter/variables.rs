@@ -107,8 +107,8 @@ fn header_value(headers: &HeaderMap, name: &str) -> Option<String> {
 fn formatted_time(format: &str) -> String {
     let now = SystemTime::now();
     if format.is_empty() {
-        let (day, (hour, minute, second, milli)) =
-            (OffsetDateTime::from(now).date(), OffsetDateTime::from(now).to_hms_milli());
+        let day = OffsetDateTime::from(now).date();
+        let (hour, minute, second, milli) = OffsetDateTime::from(now).to_hms_milli();
         return format!("{day}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z");
     }
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -101,7 +101,8 @@ impl Attempt<'_> {
             (&*waiting.state.pick.destination, waiting.state.pick.key())
             && endpoint.sidecar_port.is_none()
         {
-            let (address, request) = (*address, || self.outgoing.build_request());
+            let address = *address;
+            let request = || self.outgoing.build_request();
             let Self { plane, destination, outgoing, .. } = self;
             let istio = self.istio_pool(endpoint, &mut waiting.state.pair).map_err(AttemptError::Refused)?;
             if is_dry_run(outgoing.head) {
@@ -130,7 +131,8 @@ impl Attempt<'_> {
     /// Returns the connections to `endpoint` if it has a sidecar of Istio, and sets `pair` to its workload.
     fn istio_pool(&self, endpoint: &Endpoint, pair: &mut Option<Arc<Pair>>) -> Result<Option<ApplicationPool>, Error> {
         let Self { plane, destination, outgoing, .. } = self;
-        let (ingress, client) = (outgoing.ingress.as_ref(), outgoing.client_address);
+        let ingress = outgoing.ingress.as_ref();
+        let client = outgoing.client_address;
         let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
         let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
         *pair = self.protocol.map(|protocol| {
@@ -146,8 +148,10 @@ impl Attempt<'_> {
 
     async fn send_over_session(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
         let Self { plane, destination, authority, site, outgoing, protocol, stall_signal } = self;
-        let (body, pick) = (&outgoing.body, &waiting.state.pick);
-        let (sessions, service) = (plane.sessions(), &destination.service.name);
+        let body = &outgoing.body;
+        let pick = &waiting.state.pick;
+        let sessions = plane.sessions();
+        let service = &destination.service.name;
         let pending = pick.try_acquire(ResourceKind::Pending).map_err(AttemptFailure::no_capacity)?;
         let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {

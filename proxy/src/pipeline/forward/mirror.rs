@@ -50,7 +50,9 @@ pub(super) fn send(plane: &DataPlane, rule: &RouteRule, origin: &MirrorContext, 
             ingress: outgoing.ingress.clone(),
             deadline,
         };
-        let (plane, mirror, called) = (plane.clone(), mirror.clone(), origin.called);
+        let plane = plane.clone();
+        let mirror = mirror.clone();
+        let called = origin.called;
         tokio::spawn(async move {
             match copy.send(&plane, &mirror, called).await {
                 Ok(mut response) => {

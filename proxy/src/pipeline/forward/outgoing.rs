@@ -124,7 +124,8 @@ impl<'a> UpstreamRequest<'a> {
     pub(super) fn apply_rule(&mut self, rule: Option<&'a RouteRule>) {
         let Some(rule) = rule else { return };
         self.deadline = rule.timeout.map(|timeout| Deadline::now() + timeout);
-        (self.attempt_timeout, self.retry) = (rule.attempt_timeout, rule.retry.as_ref());
+        self.attempt_timeout = rule.attempt_timeout;
+        self.retry = rule.retry.as_ref();
         self.is_counted |= self.retry.is_some();
     }
 
@@ -171,8 +172,8 @@ impl<'a> UpstreamRequest<'a> {
     /// Returns the request's properties for picking the first destination. `client` is the source address of its
     /// connection.
     pub(super) fn pick_criteria(&self, client: Option<IpAddr>) -> BalancerContext<'_> {
-        let (request, preferred) =
-            (Some((self.head.method(), self.head.uri())), self.private.and_then(PrivateUpstream::destination));
+        let request = Some((self.head.method(), self.head.uri()));
+        let preferred = self.private.and_then(PrivateUpstream::destination);
         BalancerContext { client, request, affinity: self.client, preferred, is_dry_run: is_dry_run(self.head) }
     }
 
@@ -218,8 +219,14 @@ impl<'a> UpstreamRequest<'a> {
             AttemptOutcome::TimedOut
         };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Unknown } else { Delivery::NotDelivered };
-        let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "the upstream did not answer in time".to_owned());
-        AttemptFailure { delivery, status, ending, reason, cause: Cause::Connection, is_session_over: false }
+        AttemptFailure {
+            delivery,
+            status: StatusCode::GATEWAY_TIMEOUT,
+            ending,
+            reason: "the upstream did not answer in time".to_owned(),
+            cause: Cause::Connection,
+            is_session_over: false,
+        }
     }
 
     /// Builds the request for an application, and marks it as sent.
@@ -309,7 +316,9 @@ impl<'a> UpstreamRequest<'a> {
         let is_http2 = (port == AppProtocol::Detect || (port == AppProtocol::Http && self.prefers_http2))
             .then_some(self.prefers_http2);
         HeaderCase::send(request.extensions_mut().remove(), request.headers_mut());
-        let (is_private, client, ingress) = (self.private.is_some(), self.client_address, self.ingress.clone());
+        let is_private = self.private.is_some();
+        let client = self.client_address;
+        let ingress = self.ingress.clone();
         let peer_fields = PeerFields {
             authority: host,
             method,

@@ -116,15 +116,18 @@ pub(super) async fn open_with(
     destination: &ServiceDestination,
     fields: &PeerFields,
 ) -> Result<UpstreamTunnel, Error> {
+    let source = fields.client;
     // Refresh the destination, because the client may have been idle for a long time since it was resolved.
-    let (source, refreshed) = (fields.client, destination.refreshed(&plane.view()));
+    let refreshed = destination.refreshed(&plane.view());
     let destination = refreshed.as_ref().unwrap_or(destination);
-    let (service, port) = (&destination.service, destination.port.port);
+    let service = &destination.service;
+    let port = destination.port.port;
     if service.is_http_only(port) {
         plane.metrics().count_refusal(FailureReason::Policy);
         return Err(Error::denied(opaque::http_only_reason(port)));
     }
-    let (name, limits) = (&service.name, &service.traffic_policy(port).limits);
+    let name = &service.name;
+    let limits = &service.traffic_policy(port).limits;
     let traffic = plane.balancer().port_balancer(service, port);
     let crowded = |reason| {
         plane.metrics().count_refusal(reason);
@@ -139,9 +142,13 @@ pub(super) async fn open_with(
     let take = |kind| {
         traffic.permits().try_acquire(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")))
     };
-    let (_permit, _pending) = (take(ResourceKind::Connections)?, take(ResourceKind::Pending)?);
-    let (site, refresh) = (&plane.view().site.clone(), &|| Some(destination.refreshed(&plane.view())?.service));
-    let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
+    let _permit = take(ResourceKind::Connections)?;
+    let _pending = take(ResourceKind::Pending)?;
+    let site = &plane.view().site.clone();
+    let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
+    let balancer = plane.balancer();
+    let sessions = plane.sessions();
+    let budget = &service.traffic_policy(port).retries;
     let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
     let rules = AttemptPolicy { safety: RetrySafety::Connection, retry: None, budget, deadline: None };
     let affinity = connection_key(service, port, source, balancer);
@@ -160,7 +167,8 @@ pub(super) async fn open_with(
         match opened {
             Ok((transport, pair)) => {
                 pick.record_opened(Instant::now());
-                let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
+                let telemetry = plane.telemetry().clone();
+                let upstream = Some(pick.key().address());
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
                 let is_direct = !matches!(transport, TunnelTransport::Secured(_, Some(_)));
                 let is_promised =
@@ -211,11 +219,13 @@ async fn open_at(
     pick: &mut Pick,
     stall_signal: &StallSignal,
 ) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
-    let (observer, name) = (plane.observer(), &destination.service.name);
+    let observer = plane.observer();
+    let name = &destination.service.name;
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
     {
-        let (ingress, client) = (fields.ingress.as_ref(), fields.client);
+        let ingress = fields.ingress.as_ref();
+        let client = fields.client;
         return open_direct(plane, DirectCall { destination, endpoint, ingress, client, request: None }, *address)
             .await;
     }
@@ -248,7 +258,8 @@ async fn open_direct(
     call: DirectCall<'_>,
     address: SocketAddr,
 ) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
-    let (observer, DirectCall { destination, endpoint, .. }) = (plane.observer(), &call);
+    let observer = plane.observer();
+    let DirectCall { destination, endpoint, .. } = &call;
     let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
     let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(undelivered_failure)?;

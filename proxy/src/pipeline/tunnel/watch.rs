@@ -81,7 +81,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         let now = Instant::now();
         self.has_ended = buf.filled().len() == before;
         if !self.has_ended {
-            (self.has_sent, self.waits_since) = (true, Some(now));
+            self.has_sent = true;
+            self.waits_since = Some(now);
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= ABANDONED_WAIT_MIN) {
             pick.record_ending_since(since, AttemptOutcome::for_abandoned_call(self.kind, since, self.session), now);
         }
