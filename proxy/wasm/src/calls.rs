@@ -141,7 +141,8 @@ impl HostCall<'_> {
 }
 
 fn guest_bytes(memory: &[u8], (start, length): GuestSlice) -> Result<&[u8], HostCallError> {
-    let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
+    let start = start.cast_unsigned() as usize;
+    let length = length.cast_unsigned() as usize;
     let piece = memory.get(start..).and_then(|rest| rest.get(..length));
     piece.ok_or(HostCallError::Status(AbiStatus::BadArgument))
 }

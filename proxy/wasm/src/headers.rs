@@ -79,7 +79,8 @@ impl PluginHeaders {
     }
 
     pub(crate) fn change(&mut self, kind: Kind, name: &[u8], value: &[u8]) -> Result<(), Full> {
-        let (name, value) = (Bytes::from(name.to_ascii_lowercase()), Bytes::copy_from_slice(value));
+        let name = Bytes::from(name.to_ascii_lowercase());
+        let value = Bytes::copy_from_slice(value);
         self.note(kind, name.clone(), value.clone())?;
         let first = self.pairs.iter().position(|(known, _)| *known == name);
         if kind != Kind::Add {

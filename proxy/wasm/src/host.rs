@@ -114,7 +114,10 @@ impl HostState {
     /// Clears the state of a failed instance, and removes the request that it failed on.
     pub(crate) fn reset(&mut self, context: i32) {
         self.streams.remove(&context);
-        (self.memory, self.allocate, self.answered, self.tick) = (None, None, None, None);
+        self.memory = None;
+        self.allocate = None;
+        self.answered = None;
+        self.tick = None;
         self.calls.values_mut().for_each(|call| call.context = None);
         self.resumed.clear();
         self.queued.clear();
@@ -143,7 +146,8 @@ impl HostState {
 
     /// Returns the body bytes that have arrived but not been forwarded, fetching any missing ones from the data plane.
     pub(crate) fn buffered_body(&mut self, is_response: bool) -> Result<&mut Vec<u8>, HostCallError> {
-        let (number, link) = (Self::number(self.context), &mut self.link);
+        let number = Self::number(self.context);
+        let link = &mut self.link;
         let stream = self.streams.get_mut(&self.context).ok_or(AbiStatus::NotFound)?;
         let message = stream.message(is_response);
         if message.covered < message.held {

@@ -33,8 +33,15 @@ pub(crate) struct DataPlaneLink {
 
 impl DataPlaneLink {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        let (buffer, [input, output]) = (vec![0; READ_LEN].into(), Default::default());
-        Self { socket, timeout: None, buffer, input, output, set_aside: VecDeque::new() }
+        let buffer = vec![0; READ_LEN].into();
+        Self {
+            socket,
+            timeout: None,
+            buffer,
+            input: Default::default(),
+            output: Default::default(),
+            set_aside: VecDeque::new(),
+        }
     }
 
     /// Returns the next buffered message, without blocking.

@@ -74,13 +74,15 @@ impl VmInstance {
 
     fn initialize(store: &mut Store<HostState>, module: &InstancePre<HostState>) -> wasmtime::Result<Callbacks> {
         store.set_fuel(START_FUEL)?;
-        (store.data_mut().context, store.data_mut().lines_left) = (ROOT, LINES_MAX);
+        store.data_mut().context = ROOT;
+        store.data_mut().lines_left = LINES_MAX;
         let instance = module.instantiate(&mut *store)?;
         let memory = instance.get_memory(&mut *store, "memory");
         let allocate = exported_function(&instance, store, "proxy_on_memory_allocate");
         let allocate = allocate.or_else(|| exported_function(&instance, store, "malloc"));
         let host = store.data_mut();
-        (host.memory, host.allocate) = (memory, allocate);
+        host.memory = memory;
+        host.allocate = allocate;
         // A WASI reactor exports `_initialize`, a WASI command `_start`.
         if let Some(initialize) = exported_function::<(), ()>(&instance, store, "_initialize") {
             initialize.call(&mut *store, ())?;
@@ -91,7 +93,9 @@ impl VmInstance {
             start.call(&mut *store, ())?;
         }
         let of_both = |name: &str| ["request", "response"].map(|of| format!("proxy_on_{of}_{name}"));
-        let (headers, body, trailers) = (of_both("headers"), of_both("body"), of_both("trailers"));
+        let headers = of_both("headers");
+        let body = of_both("body");
+        let trailers = of_both("trailers");
         let callbacks = Callbacks {
             create: exported_function(&instance, store, "proxy_on_context_create"),
             headers: headers.map(|name| exported_function(&instance, store, &name)),
@@ -130,7 +134,8 @@ impl VmInstance {
     ) -> wasmtime::Result<Option<R>> {
         let Some(callback) = callback else { return Ok(None) };
         store.set_fuel(CALLBACK_FUEL)?;
-        (store.data_mut().context, store.data_mut().lines_left) = (context, LINES_MAX);
+        store.data_mut().context = context;
+        store.data_mut().lines_left = LINES_MAX;
         callback.call(store, arguments).map(Some)
     }
 
@@ -167,7 +172,8 @@ impl VmInstance {
 
     fn send_passed(&mut self, context: i32, is_response: bool) -> wasmtime::Result<()> {
         let Some(message) = self.message(context, is_response) else { return Ok(()) };
-        let (passed, is_over) = (message.passed(), message.stage == MessageStage::Over);
+        let passed = message.passed();
+        let is_over = message.stage == MessageStage::Over;
         if let Some(passed) = passed {
             self.store.data_mut().link.send(HostState::number(context), Out::Passed(Passed { is_response, ..passed }));
         }
@@ -197,7 +203,8 @@ impl VmInstance {
     }
 
     fn take(&mut self, context: i32, part: Part) -> wasmtime::Result<()> {
-        let (is_response, is_new) = (part.is_response, !self.store.data().streams.contains_key(&context));
+        let is_response = part.is_response;
+        let is_new = !self.store.data().streams.contains_key(&context);
         if is_new {
             if part.headers.is_none() || is_response {
                 // The response has ended before the request.
@@ -232,7 +239,8 @@ impl VmInstance {
         if context != ROOT && !host.streams.contains_key(&context) {
             return Ok(());
         }
-        let (call, answered) = (answer.call.cast_signed(), Answered::of(answer));
+        let call = answer.call.cast_signed();
+        let answered = Answered::of(answer);
         let lengths = [answered.headers.len(), answered.body.len(), answered.trailers.len()];
         let [headers, body, trailers] = lengths.map(|length| i32::try_from(length).unwrap_or(i32::MAX));
         let status = answered.grpc_status().0;
@@ -264,9 +272,11 @@ impl VmInstance {
         self.create(context)?;
         for is_response in [false, true] {
             let Some(message) = self.message(context, is_response) else { return Ok(()) };
-            let (count, has_passed) = (message.headers.len(), message.reset_for_replay());
+            let count = message.headers.len();
+            let has_passed = message.reset_for_replay();
             if has_passed {
-                let (Self { store, callbacks }, count) = (&mut *self, i32::try_from(count)?);
+                let Self { store, callbacks } = &mut *self;
+                let count = i32::try_from(count)?;
                 Self::call(store, context, &callbacks.headers[usize::from(is_response)], (context, count, 0))?;
                 self.message(context, is_response).into_iter().for_each(Message::forget_changes);
             }

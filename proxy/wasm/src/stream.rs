@@ -72,7 +72,9 @@ impl Message {
     pub(crate) fn take(&mut self, part: Part) -> bool {
         if let Some(headers) = part.headers {
             let Some(read) = PluginHeaders::read(&headers) else { return false };
-            (self.stage, self.original, self.headers) = (MessageStage::Headers, headers, read);
+            self.stage = MessageStage::Headers;
+            self.original = headers;
+            self.headers = read;
         }
         if let Some(trailers) = part.trailers {
             let Some(read) = PluginHeaders::read(&trailers) else { return false };
@@ -117,7 +119,8 @@ impl Message {
         self.is_paused = pauses && !take(&mut self.is_resumed);
         // The trailers callback runs even while the body is paused, and its result applies to both.
         if self.is_paused && self.stage == MessageStage::Body && self.is_last && self.trailers.is_some() {
-            (self.stage, self.is_paused) = (MessageStage::Trailers, false);
+            self.stage = MessageStage::Trailers;
+            self.is_paused = false;
         } else if !self.is_paused {
             self.release_stage();
         }
@@ -129,9 +132,11 @@ impl Message {
             self.headers = PluginHeaders::read(&self.original).unwrap_or_default();
         }
         self.content.clear();
-        (self.covered, self.is_written) = (0, false);
+        self.covered = 0;
+        self.is_written = false;
         self.has_unseen_body |= self.is_paused;
-        (self.is_paused, self.is_resumed) = (false, false);
+        self.is_paused = false;
+        self.is_resumed = false;
         !matches!(self.stage, MessageStage::Awaited | MessageStage::Headers)
     }
 
@@ -155,7 +160,8 @@ impl Message {
     fn release_stage(&mut self) {
         match self.stage {
             MessageStage::Headers => {
-                (self.passed.headers, self.passed.changes) = (true, self.headers.take_changes());
+                self.passed.headers = true;
+                self.passed.changes = self.headers.take_changes();
                 self.stage = if self.is_bare() { MessageStage::Over } else { MessageStage::Body };
             }
             MessageStage::Body => {
@@ -169,7 +175,8 @@ impl Message {
                     self.release();
                 }
                 let changes = self.trailers.as_mut().map(PluginHeaders::take_changes).unwrap_or_default();
-                (self.passed.trailers, self.passed.trailer_changes) = (true, changes);
+                self.passed.trailers = true;
+                self.passed.trailer_changes = changes;
                 self.stage = MessageStage::Over;
             }
             MessageStage::Awaited | MessageStage::Over => {}
@@ -180,9 +187,11 @@ impl Message {
     /// modified body and is sent as its replacement.
     fn release(&mut self) {
         let content = take(&mut self.content);
-        (self.passed.body, self.passed.length) = (true, u32::try_from(self.held).unwrap_or(u32::MAX));
+        self.passed.body = true;
+        self.passed.length = u32::try_from(self.held).unwrap_or(u32::MAX);
         self.passed.replacement = take(&mut self.is_written).then(|| Bytes::from(content));
-        (self.held, self.covered) = (0, 0);
+        self.held = 0;
+        self.covered = 0;
     }
 }
 

@@ -56,7 +56,8 @@ fn change_header(mut call: HostCall<'_>, kind: i32, name: GuestSlice, value: Gue
 
 /// Copies at most `max` bytes of a buffer, from `start`, to the plug-in.
 fn copy_range_to_guest(call: &mut HostCall<'_>, whole: &[u8], start: i32, max: i32, at: GuestSlice) -> Done {
-    let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
+    let start = start.cast_unsigned() as usize;
+    let max = max.cast_unsigned() as usize;
     let part = whole.get(start..).ok_or(AbiStatus::BadArgument)?;
     call.copy_to_guest(&part[..max.min(part.len())], at)
 }
@@ -84,10 +85,12 @@ fn set_buffer(mut call: HostCall<'_>, kind: i32, start: i32, length: i32, bytes:
         1 => true,
         _ => return Err(AbiStatus::BadArgument.into()),
     };
-    let (bytes, all) = (call.read(bytes)?, call.host().streams.len());
+    let bytes = call.read(bytes)?;
+    let all = call.host().streams.len();
     call.charge(all)?;
     let host = call.host();
-    let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
+    let start = start.cast_unsigned() as usize;
+    let length = length.cast_unsigned() as usize;
     if host.bodies_len() + bytes.len() > BODIES_LEN_MAX {
         return Err(AbiStatus::InternalFailure.into());
     }
@@ -96,7 +99,8 @@ fn set_buffer(mut call: HostCall<'_>, kind: i32, start: i32, length: i32, bytes:
     message.is_written = true;
     // A body that is replaced entirely need not be fetched from the data plane.
     if start == 0 && length >= message.length() {
-        (message.content, message.covered) = (bytes, message.held);
+        message.content = bytes;
+        message.covered = message.held;
         return Ok(());
     }
     let moved = host.buffered_body(is_response)?.len();

@@ -54,7 +54,9 @@ fn get_property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallErro
 /// Returns a property that is derived from request or response headers. Numbers are encoded as in Envoy.
 fn header_property(stream: &GuestStream, path: &[u8]) -> Option<Bytes> {
     let mut names = path.split(|byte| *byte == 0);
-    let (message, name, header) = (names.next()?, names.next()?, names.next());
+    let message = names.next()?;
+    let name = names.next()?;
+    let header = names.next();
     let headers = match message {
         b"request" => &stream.request.headers,
         b"response" => &stream.response.headers,

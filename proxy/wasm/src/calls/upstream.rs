@@ -19,7 +19,8 @@ const TIMEOUT_MAX: u32 = 60_000;
 fn dispatch_call(mut call: HostCall<'_>, sent: Sent, at: i32) -> Done {
     let count = call.host().calls.len();
     call.charge(count)?;
-    let (length, host) = (sent.encoded_len(), call.host());
+    let length = sent.encoded_len();
+    let host = call.host();
     let total = length + host.calls.values().map(|call| call.length).sum::<usize>();
     if count >= CALLS_MAX || total > CALLS_LEN_MAX {
         return Err(AbiStatus::InternalFailure.into());
@@ -96,8 +97,8 @@ fn link_grpc(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
          at: i32| {
             let mut call = HostCall::new(caller)?;
             let mut sent = || {
-                let (service, method) =
-                    (decode_utf8(call.read((service, service_len))?)?, decode_utf8(call.read((method, method_len))?)?);
+                let service = decode_utf8(call.read((service, service_len))?)?;
+                let method = decode_utf8(call.read((method, method_len))?)?;
                 let metadata = PluginHeaders::read(&call.read((metadata, metadata_len))?.into());
                 let mut headers = metadata.ok_or(AbiStatus::BadArgument)?;
                 let path = format!("/{service}/{method}");

@@ -32,10 +32,12 @@ fn write_to_log(
     count: i32,
     written_at: i32,
 ) -> Result<(), HostCallError> {
-    let (mut text, mut length) = (Vec::new(), 0_usize);
+    let mut text = Vec::new();
+    let mut length = 0_usize;
     let pieces = call.read((pieces, count.clamp(0, PIECES_MAX) * 8))?;
     for piece in pieces.chunks_exact(8) {
-        let (start, piece_len) = (number(&piece[..4]), number(&piece[4..]));
+        let start = number(&piece[..4]);
+        let piece_len = number(&piece[4..]);
         length += piece_len.cast_unsigned() as usize;
         // The rest of a long line is not logged.
         let kept = piece_len.clamp(0, i32::try_from(LINE_LEN_MAX - text.len()).unwrap_or_default());
@@ -55,7 +57,8 @@ fn environment(host: &HostState) -> Vec<Vec<u8>> {
 fn fill_random(mut call: HostCall<'_>, at: i32, length: i32) -> Result<(), HostCallError> {
     call.charge_for(length.cast_unsigned() as usize)?;
     let (memory, _) = call.memory_and_host()?;
-    let (start, length) = (at.cast_unsigned() as usize, length.cast_unsigned() as usize);
+    let start = at.cast_unsigned() as usize;
+    let length = length.cast_unsigned() as usize;
     let mut place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(AbiStatus::BadArgument)?;
     while !place.is_empty() {
         let filled =
@@ -70,7 +73,8 @@ fn fill_random(mut call: HostCall<'_>, at: i32, length: i32) -> Result<(), HostC
 fn poll(mut call: HostCall<'_>, awaited: i32, events: i32, count: i32, at: i32) -> Result<(), HostCallError> {
     let awaited = call.read((awaited, count * 48))?;
     for (awaited, event) in awaited.chunks_exact(48).zip((events..).step_by(32)) {
-        let (user_data, kind) = (&awaited[..8], awaited[8]);
+        let user_data = &awaited[..8];
+        let kind = awaited[8];
         let error = if kind == 0 { 0 } else { u8::try_from(NO_FILE).unwrap_or_default() };
         call.write(event, &[user_data, &[error, 0, kind], &[0; 21]].concat())?;
     }
@@ -98,7 +102,8 @@ pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     })?;
     linker.func_wrap(WASI, "environ_get", |caller: C<'_>, places: i32, texts: i32| {
         let mut call = HostCall::new(caller)?;
-        let (mut place, mut text) = (places, texts);
+        let mut place = places;
+        let mut text = texts;
         for variable in environment(call.host()) {
             let written = call.write(place, &text.to_le_bytes()).and_then(|()| call.write(text, &variable));
             if written.is_err() {
