@@ -75,7 +75,9 @@ async fn stuck(surfaces: &Surfaces) {
     // This tunnel has used part of its window by the time that windows shrink.
     let mut tunnel = connect_via_proxy(address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
     let mut echo = async |length: usize| {
-        let ((mut from, mut to), sent, mut back) = (tunnel.split(), vec![7; length], vec![0; length]);
+        let (mut from, mut to) = tunnel.split();
+        let sent = vec![7; length];
+        let mut back = vec![0; length];
         let both = async { tokio::try_join!(to.write_all(&sent), from.read_exact(&mut back)) };
         timeout(HANG_GUARD, both).await.expect("the tunnel goes on").expect("unbroken");
     };
@@ -86,7 +88,8 @@ async fn stuck(surfaces: &Surfaces) {
         for _ in 0..UPLOADS {
             clients.spawn(async move {
                 let mut stream = TcpStream::connect(address).await.expect("connected");
-                let (authority, target) = (authority(), Recorder::UNREAD_TARGET);
+                let authority = authority();
+                let target = Recorder::UNREAD_TARGET;
                 let head = format!(
                     "POST http://{authority}{target} HTTP/1.1\r\nHost: {authority}\r\nContent-Length: {UPLOAD_LEN}\r\n\r\n"
                 );
@@ -114,7 +117,8 @@ async fn flooded(surfaces: &Surfaces, way: Way, Flood { what, frames, ends }: &F
     let mut bystander = surfaces.bystander(way).await;
     assert!(bystander.is_served().await);
     drop(surfaces.recorder.take());
-    let (before, began) = (resident(std::process::id()), Instant::now());
+    let before = resident(std::process::id());
+    let began = Instant::now();
     let flooding = async {
         let mut peer = surfaces.peer(way).await;
         if *ends {
@@ -128,7 +132,9 @@ async fn flooded(surfaces: &Surfaces, way: Way, Flood { what, frames, ends }: &F
         Outcome::Silence
     };
     let (outcome, most) = peak(std::process::id(), flooding).await;
-    let (grown, took, reached) = (most.saturating_sub(before), began.elapsed(), surfaces.recorder.take().len());
+    let grown = most.saturating_sub(before);
+    let took = began.elapsed();
+    let reached = surfaces.recorder.take().len();
     println!(
         "{what} at {way:?}: {outcome:?} after {took:?}, {reached} requests reached the application, {} KiB",
         grown >> 10
@@ -183,7 +189,8 @@ async fn call(surfaces: &Surfaces, way: Way, message: &grpc::Message) -> u16 {
 /// A connection with windows as large as they may be, and as many large answers as it may ask for, which are not read.
 async fn unread(surfaces: &Surfaces, way: Way) {
     let mut bystander = surfaces.bystander(way).await;
-    let (before, began) = (resident(std::process::id()), Instant::now());
+    let before = resident(std::process::id());
+    let began = Instant::now();
     let holding = async {
         // SETTINGS_INITIAL_WINDOW_SIZE, then the connection's.
         let mut peer = Peer::open_with(surfaces.open(way).await, &[0, 4, 0x7f, 0xff, 0xff, 0xff]).await;
@@ -201,7 +208,8 @@ async fn unread(surfaces: &Surfaces, way: Way) {
         peer
     };
     let (peer, most) = peak(std::process::id(), holding).await;
-    let (grown, took) = (most.saturating_sub(before), began.elapsed());
+    let grown = most.saturating_sub(before);
+    let took = began.elapsed();
     println!("unread at {way:?}: {} MiB, {took:?}", grown >> 20);
     assert!(grown < UNREAD_MAX, "{way:?}: grew by {grown}");
     drop(peer);

@@ -76,7 +76,8 @@ fn main() -> ExitCode {
 }
 
 async fn brownout() -> io::Result<Report> {
-    let (programs, mut report) = (installed::Programs::find(), Report::default());
+    let programs = installed::Programs::find();
+    let mut report = Report::default();
     let demo = Demo::start(Path::new(isthmus(env!("CARGO_BIN_EXE_isthmus")))).await?;
     let proxies: Vec<Option<&Path>> = [None].into_iter().chain(programs.envoy.found().map(Some)).collect();
     println!("| the near region | Isthmus: good; far | Envoy, if `ENVOY` names it |\n| --- | ---: | ---: |");
@@ -96,9 +97,12 @@ async fn brownout() -> io::Result<Report> {
 
 /// Returns the percentage of good calls, rounded down, and of calls served by the far region, rounded up.
 async fn measure(demo: &Demo, regions: [Region; 2], envoy: Option<&Path>) -> io::Result<[usize; 2]> {
-    let (block, began, mut servers) = (Loopback::block(), Instant::now(), JoinSet::new());
+    let block = Loopback::block();
+    let began = Instant::now();
+    let mut servers = JoinSet::new();
     let fresh = || SocketAddr::from((block.fresh(), PORT));
-    let (own, addresses) = (fresh(), regions.map(|region| (0..region.instances).map(|_| fresh()).collect::<Vec<_>>()));
+    let own = fresh();
+    let addresses = regions.map(|region| (0..region.instances).map(|_| fresh()).collect::<Vec<_>>());
     let name = format!("app-{}", own.ip()).replace('.', "-");
     for ((place, region), addresses) in REGIONS.into_iter().zip(regions).zip(&addresses) {
         for address in addresses {
@@ -113,8 +117,8 @@ async fn measure(demo: &Demo, regions: [Region; 2], envoy: Option<&Path>) -> io:
     let proxy = if process.is_some() { own } else { demo.cluster(REGIONS[0].0).workload("productpage").outbound };
     let mut calls = JoinSet::new();
     for number in CALLS_AT * RATE..END_AT * RATE {
-        let (due, host) =
-            (began + Duration::from_secs(number.into()) / RATE, format!("{name}.shop.svc.clusterset.local:{PORT}"));
+        let due = began + Duration::from_secs(number.into()) / RATE;
+        let host = format!("{name}.shop.svc.clusterset.local:{PORT}");
         sleep_until(due).await;
         calls.spawn(async move {
             let answer =
@@ -124,7 +128,8 @@ async fn measure(demo: &Demo, regions: [Region; 2], envoy: Option<&Path>) -> io:
             Some([answer.status == 200 && due.elapsed() < GOOD_LATENCY_MAX, answer.body == REGIONS[1].0])
         });
     }
-    let (answers, counted) = (calls.join_all().await, ((END_AT - MEASURE_AT) * RATE) as usize);
+    let answers = calls.join_all().await;
+    let counted = ((END_AT - MEASURE_AT) * RATE) as usize;
     let [good, far] = [0, 1].map(|index| 100 * answers.iter().flatten().filter(|answer| answer[index]).count());
     Ok([good / counted, far.div_ceil(counted)])
 }
@@ -145,7 +150,8 @@ impl Instance {
     /// Serves one connection. The sequence number in a request's path determines whether the fault has begun and
     /// whether the request fails.
     async fn answer(self: Arc<Self>, stream: TcpStream) -> io::Result<()> {
-        let (mut lines, (cluster, distance)) = (BufReader::new(stream).lines(), self.place);
+        let mut lines = BufReader::new(stream).lines();
+        let (cluster, distance) = self.place;
         while let Some(line) = lines.next_line().await? {
             let number = line.strip_suffix(" HTTP/1.1").and_then(|start| start.rsplit('/').next()?.parse::<u32>().ok());
             let Some(number) = number else { continue };

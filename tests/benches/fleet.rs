@@ -143,14 +143,17 @@ async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
 }
 
 async fn idle(wan: RoutedWan) -> io::Result<Report> {
-    let (mut report, mut fleet, mut first) = (Report::default(), Vec::new(), None);
+    let mut report = Report::default();
+    let mut fleet = Vec::new();
+    let mut first = None;
     for guests in GUESTS {
         fleet = grow(fleet, &wan, guests).await;
-        let (costs, label) = (costs(&fleet, &wan).await?, |what: &str| format!("{guests} guests: {what}"));
+        let costs = costs(&fleet, &wan).await?;
+        let label = |what: &str| format!("{guests} guests: {what}");
         let mut sorted = Vec::from_iter(&costs[HUBS.into()..]);
         sorted.sort_by_key(|cost| cost.bytes_per_month);
-        let (median, most) =
-            (sorted[sorted.len() / 2], sorted.iter().map(|cost| cost.connections).max().unwrap_or_default());
+        let median = sorted[sorted.len() / 2];
+        let most = sorted.iter().map(|cost| cost.connections).max().unwrap_or_default();
         let (bytes, connections) = *first.get_or_insert((median.bytes_per_month, most));
         report.at_most(label("a guest's link in a month, median"), Bytes(median.bytes_per_month), Bytes(1_000_000_000));
         report.at_most(
@@ -198,9 +201,12 @@ fn url(service: &str) -> String {
 }
 
 async fn calls(wan: RoutedWan) -> io::Result<Report> {
-    let (fleet, mut report, mut first) = (grow(Vec::new(), &wan, 0).await, Report::default(), None);
-    let (client, called, mut instances) =
-        (Client::run_with(&fleet[0], "client", 10, FROM_ROUTER).await, &fleet[1], Vec::new());
+    let fleet = grow(Vec::new(), &wan, 0).await;
+    let mut report = Report::default();
+    let mut first = None;
+    let client = Client::run_with(&fleet[0], "client", 10, FROM_ROUTER).await;
+    let called = &fleet[1];
+    let mut instances = Vec::new();
     for sidecars in [1, 16] {
         let addresses = Vec::from_iter((0..sidecars).map(|number| called.host(20 + number)));
         called.write("press.yaml", &manifests("press", &addresses, Mesh::Sidecar, Offer::Exported));
@@ -212,7 +218,8 @@ async fn calls(wan: RoutedWan) -> io::Result<Report> {
         let mut bytes = 0;
         // The first load opens a session to each sidecar.
         for (rate, seconds) in [(50, 5), (1, MEASURED_SECS / 2)] {
-            let (before, load) = (wan.bytes_of(1)?, Load::start(client.outbound(), &url("press"), rate));
+            let before = wan.bytes_of(1)?;
+            let load = Load::start(client.outbound(), &url("press"), rate);
             sleep(Duration::from_secs(seconds.into())).await;
             load.finish()
                 .await
@@ -234,7 +241,9 @@ async fn calls(wan: RoutedWan) -> io::Result<Report> {
 
 /// Runs the scenarios of the `propagation` and `region_loss` benchmarks between guest clusters.
 async fn loss(wan: RoutedWan) -> io::Result<Report> {
-    let (mut fleet, mut report, mut exports) = (grow(Vec::new(), &wan, 3).await, Report::default(), Vec::new());
+    let mut fleet = grow(Vec::new(), &wan, 3).await;
+    let mut report = Report::default();
+    let mut exports = Vec::new();
     let [_, _, caller, lost, other] = &mut fleet[..] else { return Err(io::ErrorKind::NotFound.into()) };
     let (client, ..) = &tokio::join!(
         Client::run_with(caller, "client", 10, FROM_ROUTER),
@@ -287,7 +296,8 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
 
 async fn far(wan: RoutedWan) -> io::Result<Report> {
     [2, 3].into_iter().for_each(|site| wan.line(site).set(LONG_LINK));
-    let (began, mut report) = (Instant::now(), Report::default());
+    let began = Instant::now();
+    let mut report = Report::default();
     let fleet = grow(Vec::new(), &wan, 2).await;
     report.figure("both have joined, and know each other", Time(began.elapsed()));
     let _press = Workload::run(&fleet[3], "press", 20, Mesh::None, Offer::Exported).await;

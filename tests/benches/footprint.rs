@@ -33,7 +33,8 @@ async fn footprint() -> io::Result<Report> {
     let sidecars: Vec<u32> = workloads.map(|workload| workload.sidecar_pid).collect();
     let shares: io::Result<u64> = sidecars.iter().map(|pid| memory(*pid, PROPORTIONAL)).sum();
     let share = shares? / sidecars.len() as u64;
-    let (sidecar, gateway) = (largest(&sidecars)?, largest(&gateways)?);
+    let sidecar = largest(&sidecars)?;
+    let gateway = largest(&gateways)?;
     drop(demo);
     let mut report = Report::default();
     report.figure("isthmus, binary", Quantity::Bytes(fs::metadata(isthmus)?.len()));

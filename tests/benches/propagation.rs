@@ -130,7 +130,8 @@ impl Exporter {
 
     /// Renames a complete file into place, as editors and `kubectl get -o yaml` with `mv` do. Returns its path.
     fn export(&self, service: &str, annotations: &str) -> io::Result<PathBuf> {
-        let (address, port) = (self.app.ip(), self.app.port());
+        let address = self.app.ip();
+        let port = self.app.port();
         let manifests = format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: {service}, namespace: shop}}\n\
              spec: {{ports: [{{name: http, port: {port}}}]}}\n\

@@ -16,14 +16,16 @@ fn main() -> ExitCode {
 }
 
 async fn ready() -> std::io::Result<Report> {
-    let (mut reported, mut seen) = (Vec::new(), Vec::new());
+    let mut reported = Vec::new();
+    let mut seen = Vec::new();
     for _ in 0..STARTS {
         let demo = Demo::start(Path::new(isthmus_tests::harness::isthmus(env!("CARGO_BIN_EXE_isthmus")))).await?;
         reported.push(Duration::from_millis(demo.document.ready_ms));
         seen.push(demo.took);
         drop(demo);
     }
-    let (reported, seen): (Samples, Samples) = (reported.into_iter().collect(), seen.into_iter().collect());
+    let reported: Samples = reported.into_iter().collect();
+    let seen: Samples = seen.into_iter().collect();
     let mut report = Report::default();
     report.figure(format!("ready_ms, fastest of {STARTS} starts"), Quantity::Time(reported.min()));
     report.figure("ready_ms, median", Quantity::Time(reported.percentile(50)));

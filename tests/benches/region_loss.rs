@@ -133,6 +133,7 @@ fn report_on(report: &mut Report, what: &str, rounds: &[Round]) {
     let event: Samples = rounds.iter().flat_map(Round::event).collect();
     let seconds = EVENT.as_secs();
     report.figure(format!("{what}: p99 in the {seconds} s after"), Quantity::Time(event.percentile(99)));
-    let (slowest, limit) = (Quantity::Time(event.max()), Quantity::Time(LATENCY_MAX));
+    let slowest = Quantity::Time(event.max());
+    let limit = Quantity::Time(LATENCY_MAX);
     report.below(format!("{what}: slowest in the {seconds} s after"), slowest, limit);
 }

@@ -157,7 +157,9 @@ async fn warm(stage: &Stage, report: &mut Report) -> io::Result<Duration> {
 /// Measures the first call through each of several fresh sidecars.
 async fn cold(stage: &Stage, report: &mut Report, trip: Duration) -> io::Result<()> {
     let fresh = async |number: u8| Client::run(&stage.near, "productpage", number).await;
-    let (mut gets, mut posts, mut connects) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gets = Vec::new();
+    let mut posts = Vec::new();
+    let mut connects = Vec::new();
     for number in 0..FRESH {
         let client = fresh(40 + number).await;
         gets.push(timed(request(client.outbound(), "GET", "")).await?);

@@ -104,7 +104,8 @@ fn report_both(label: &str, times: (Duration, Duration)) {
 fn authority() -> ClusterAuthority {
     let domain: FederationDomain = "acme.mesh".parse().expect("valid");
     let trust_domain = domain.trust_domain(&"us-east".parse().expect("valid"));
-    let (now, key) = (SystemTime::now(), PrivateKey::generate().expect("a key"));
+    let now = SystemTime::now();
+    let key = PrivateKey::generate().expect("a key");
     let root = RootAuthority::create(&domain, now).expect("a root");
     let csr = key.csr().expect("a request");
     let certificate = root.sign_cluster(&csr, &trust_domain, INTERMEDIATE_LIFETIME, now).expect("signed");
@@ -193,7 +194,8 @@ impl Chains {
     fn rustls_verifiers(&self, like: &ServerConfig) -> (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>) {
         let mut roots = RootCertStore::empty();
         roots.add(self.root.clone()).expect("a root");
-        let (roots, provider) = (Arc::new(roots), like.crypto_provider().clone());
+        let roots = Arc::new(roots);
+        let provider = like.crypto_provider().clone();
         let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let client = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
         (server.expect("built"), client.expect("built"))

@@ -50,7 +50,8 @@ pub(super) async fn serve(world: Arc<World>, host: Host) {
     let listen = |port| {
         let world = world.clone();
         async move {
-            let (mut accepted, mut tasks) = (world.network.listen(host.at(port)), JoinSet::new());
+            let mut accepted = world.network.listen(host.at(port));
+            let mut tasks = JoinSet::new();
             while let Some(stream) = accepted.recv().await {
                 tasks.spawn(answer(world.clone(), host, port, BufReader::with_capacity(1_024, stream)));
             }
@@ -78,7 +79,8 @@ async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) ->
     set_incomplete(&stream, port == port::FILES);
     loop {
         let target = read_head(&mut stream).await?;
-        let (mood, call) = (world.running().application_faults.get(&host).copied(), target[1..].parse::<usize>().ok());
+        let mood = world.running().application_faults.get(&host).copied();
+        let call = target[1..].parse::<usize>().ok();
         call.inspect(|call| world.ledger().calls[*call].application_faults.extend(mood));
         if let Some(ApplicationFault::Hangs(until)) = mood {
             sleep_until(until).await;

@@ -36,7 +36,8 @@ fn with_atypical(kind: AtypicalCall, percent: usize) -> Scenario {
 
 fn with_claims(side: Side, claims: [TrafficClaim; 2]) -> Scenario {
     let mut scenario = near(side);
-    (scenario.settings[0].claim, scenario.settings[1].claim) = (Some(claims[0]), Some(claims[1]));
+    scenario.settings[0].claim = Some(claims[0]);
+    scenario.settings[1].claim = Some(claims[1]);
     scenario
 }
 

@@ -45,13 +45,16 @@ async fn client(world: Arc<World>, host: Host, kind: Kind) {
     let call_timeout = if kind == Kind::ImpatientOrder { IMPATIENT_TIMEOUT } else { CALL_TIMEOUT };
     let mut kept = None;
     loop {
-        let (number, began, before) = (world.ledger().calls.len(), world.now(), retries());
+        let number = world.ledger().calls.len();
+        let began = world.now();
+        let before = retries();
         world.ledger().calls.push(Call::new(kind, began));
         let result = timeout(call_timeout, call(&world, host, kind, number, &mut kept)).await;
         {
             let call = &mut world.ledger().calls[number];
             call.result = result.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| error.to_string());
-            (call.ended, call.attempts) = (world.now(), (host == READER).then(|| 1 + retries() - before));
+            call.ended = world.now();
+            call.attempts = (host == READER).then(|| 1 + retries() - before);
         }
         if began > FAULTS_UNTIL + RECOVERY_TIME {
             return;
@@ -96,7 +99,8 @@ async fn call(world: &World, host: Host, kind: Kind, number: usize, kept: &mut O
 }
 
 async fn read_status(stream: &mut Stream) -> io::Result<String> {
-    let (status, mut reason) = (read_head(stream).await?, Vec::with_capacity(300));
+    let status = read_head(stream).await?;
+    let mut reason = Vec::with_capacity(300);
     if status != "200" {
         stream.read_buf(&mut reason).await?;
     }

@@ -46,8 +46,8 @@ impl World {
         };
         let (inwards, outwards) =
             self.network.one_of(&[(true, true), (true, false), (true, false), (false, true), (false, false)]);
-        let (drops, resets) =
-            (self.network.random_below(2) == 0, self.network.random_below(3) == 0 || !(inwards || outwards));
+        let drops = self.network.random_below(2) == 0;
+        let resets = self.network.random_below(3) == 0 || !(inwards || outwards);
         let outage = Outage { until: Instant::now() + fault_secs, drops };
         self.record(
             host,

@@ -131,8 +131,16 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(kind: Kind, began: Duration) -> Self {
-        let (result, attempts, executions, application_faults, is_damaged) = Default::default();
-        Self { kind, began, ended: began, result, attempts, executions, application_faults, is_damaged }
+        Self {
+            kind,
+            began,
+            ended: began,
+            result: Default::default(),
+            attempts: Default::default(),
+            executions: Default::default(),
+            application_faults: Default::default(),
+            is_damaged: Default::default(),
+        }
     }
 
     fn is_confirmed(&self) -> bool {
@@ -167,7 +175,8 @@ impl Ledger {
     /// Returns the first violation of an invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         for (number, call) in self.calls.iter().enumerate() {
-            let ((method, _, port), count) = (call.kind.request(), call.executions.len());
+            let (method, _, port) = call.kind.request();
+            let count = call.executions.len();
             let next = self.calls[number + 1..].iter().find(|next| next.kind == call.kind && next.is_confirmed());
             let is_late = call.executions.last().zip(next).is_some_and(|(last, next)| last.at > next.ended);
             let is_slow = !call.is_confirmed() || call.ended - call.began > SAFE_CALL_DURATION_MAX;
@@ -252,7 +261,9 @@ impl Ledger {
     }
 
     pub(super) fn summary(&self) -> String {
-        let (calls, faults, sockets) = (self.calls.len(), self.faults.len(), self.peak_sockets_per_dial);
+        let calls = self.calls.len();
+        let faults = self.faults.len();
+        let sockets = self.peak_sockets_per_dial;
         let failed = self.calls.iter().filter(|call| !call.is_confirmed()).count();
         let timed: Vec<Duration> = self
             .calls
@@ -260,7 +271,8 @@ impl Ledger {
             .filter(|call| call.kind == Kind::Get && self.must_succeed(call))
             .map(|call| call.ended - call.began)
             .collect();
-        let (count, slowest) = (timed.len(), timed.iter().max().map_or(0, Duration::as_millis));
+        let count = timed.len();
+        let slowest = timed.iter().max().map_or(0, Duration::as_millis);
         format!(
             "{faults} faults, {calls} calls, {failed} failed; {count} reads with an intact way, in up to {slowest} ms; up to {sockets} sockets in a dial"
         )

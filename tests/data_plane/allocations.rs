@@ -49,7 +49,8 @@ fn allocations(runtime: &Runtime, outbound: SocketAddr) -> u64 {
 
 #[test]
 fn a_request_through_one_sidecar_allocates_no_more_than_it_did() {
-    let (runtime, app) = (Builder::new_current_thread().enable_all().build().expect("built"), application());
+    let runtime = Builder::new_current_thread().enable_all().build().expect("built");
+    let app = application();
     let federation = Federation::found(&["us-east"]);
     let service = reviews(vec![endpoint("shop/reviews", app, app, None)], vec![]);
     let caller = runtime.block_on(federation.outbound("us-east", service));
@@ -59,7 +60,8 @@ fn a_request_through_one_sidecar_allocates_no_more_than_it_did() {
 
 #[test]
 fn a_request_through_two_sidecars_allocates_no_more_than_it_did() {
-    let (runtime, app) = (Builder::new_current_thread().enable_all().build().expect("built"), application());
+    let runtime = Builder::new_current_thread().enable_all().build().expect("built");
+    let app = application();
     let federation = Federation::found(&["us-east"]);
     let called = runtime.block_on(federation.workload("us-east", app, app));
     let caller = runtime.block_on(federation.outbound("us-east", reviews(vec![called.endpoint.clone()], vec![])));

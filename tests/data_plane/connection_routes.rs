@@ -83,7 +83,9 @@ async fn connections_follow_the_routes_of_their_port() {
     let address = federation
         .listen_as(&client, ListenerRole::Service { name: name(SERVICE), port: TCP, extent: Extent::Clusterset });
     let by_name = vec![to("shop/next", &["www.example.com"]), to("shop/other", &["*.example.com"])];
-    let (www, below, org) = (hello("www.example.com"), hello("a.example.com"), hello("example.org"));
+    let www = hello("www.example.com");
+    let below = hello("a.example.com");
+    let org = hello("example.org");
     for (routes, first, expected) in [
         (vec![], &[][..], "itself"),
         (vec![to("shop/next", &[])], &[], "next"),

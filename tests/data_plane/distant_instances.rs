@@ -69,7 +69,8 @@ impl Clusters {
 
     /// How many requests each instance gets. A few are under way at a time.
     async fn shares(&self, requests: usize) -> BTreeMap<String, usize> {
-        let (mut shares, mut calls) = (BTreeMap::new(), JoinSet::new());
+        let mut shares = BTreeMap::new();
+        let mut calls = JoinSet::new();
         for number in 0..requests {
             let address = self.east.address;
             calls.spawn(async move { request(address, "GET", "/", &format!("User: {number}\r\n"), "").await });

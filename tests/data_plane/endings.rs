@@ -51,7 +51,8 @@ impl Sites {
         let federation = Federation::found(&["us-east", "us-north", "us-west"]);
         let near = federation.workload("us-north", near, near).await;
         let far = federation.workload("us-west", far, far).await;
-        let ((freezing, freeze), steady) = (gateway(near.address).await, splicing_gateway(far.address).await);
+        let (freezing, freeze) = gateway(near.address).await;
+        let steady = splicing_gateway(far.address).await;
         let offers = vec![remote("us-north", SameRegion, freezing), remote("us-west", OtherRegion, steady)];
         let caller = federation.outbound("us-east", reviews(vec![], offers)).await;
         (Self { caller, _instances: [near, far], federation }, freeze)
@@ -106,7 +107,8 @@ async fn tcp_connections_fail_over_from_a_hung_instance() {
 async fn hung_instance_is_ejected_even_with_short_client_timeouts() {
     pace_clock();
     let (hanging, _held) = frozen().await;
-    let (sites, began) = (Sites::new(hanging, app("west").await).await, Instant::now());
+    let sites = Sites::new(hanging, app("west").await).await;
+    let began = Instant::now();
     while timeout(CALL_TIMEOUT / 15, get(sites.caller.address, "/")).await.is_err() {
         assert!(began.elapsed() < 5 * CALL_TIMEOUT);
     }
@@ -257,7 +259,8 @@ impl Answer {
 
     /// Starts the server. Its sockets close at once when the token is cancelled.
     async fn serve(self) -> (SocketAddr, CancellationToken) {
-        let (listener, killed) = (TcpListener::bind(ANY_PORT).await.expect("bound"), CancellationToken::new());
+        let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+        let killed = CancellationToken::new();
         let address = listener.local_addr().expect("bound");
         tokio::spawn(killed.clone().run_until_cancelled_owned(async move {
             let mut connections = JoinSet::new();
@@ -313,7 +316,8 @@ async fn grpc_calls_fail_over_on_server_errors_but_not_on_not_found() {
         (Answer::Headers("5"), false),
     ] {
         let sites = Sites::new(answer.serve().await.0, sound).await;
-        let (channel, mut succeeded) = (channel(sites.caller.address).await, 0);
+        let channel = channel(sites.caller.address).await;
+        let mut succeeded = 0;
         for _ in 0..100 {
             succeeded += u32::from(call(&channel, || ()).await == "0");
             sleep(Duration::from_millis(1)).await;

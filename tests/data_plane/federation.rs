@@ -232,12 +232,16 @@ impl Federation {
         let plane = DataPlane::new(watched, None, self.identity(cluster, SERVICE), metrics());
         let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
         let address = listener.local_addr().expect("bound");
-        let (shutdown, serving, held) = (self.shutdown.clone(), plane.clone(), view.clone());
+        let shutdown = self.shutdown.clone();
+        let serving = plane.clone();
+        let held = view.clone();
         tokio::spawn(async move {
             let config = serving.identity().server_config(ClientAuth::Required, &[b"h2"]);
             let acceptor = tokio_rustls::TlsAcceptor::from(config);
             while let Ok((stream, peer)) = listener.accept().await {
-                let (acceptor, plane, shutdown) = (acceptor.clone(), serving.clone(), shutdown.clone());
+                let acceptor = acceptor.clone();
+                let plane = serving.clone();
+                let shutdown = shutdown.clone();
                 tokio::spawn(async move {
                     // A failed handshake affects no other connection.
                     if let Ok(tls) = acceptor.accept(stream).await {

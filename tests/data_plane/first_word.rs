@@ -45,7 +45,8 @@ async fn first_call_takes_three_round_trips_or_four_if_body_is_not_replayable() 
         }
         began.elapsed().div_duration_f32(ROUND_TRIP).round()
     };
-    let (get, post) = (Some("GET"), Some("POST"));
+    let get = Some("GET");
+    let post = Some("POST");
     let (get, connect, post, upload) =
         tokio::join!(first(get, ""), first(None, ""), first(post, "body"), first(post, &long));
     assert_eq!([get, connect, post], [3.0; 3], "TCP, TLS, and the request");
@@ -157,7 +158,8 @@ async fn an_instance_that_answers_before_it_is_known_is_waited_for() {
     let mut unheard = offer.clone();
     unheard.identities = BTreeSet::from(["shop/earlier".parse().expect("valid")]);
     let east = federation.outbound("us-east", reviews(vec![], vec![unheard])).await;
-    let (view, known) = (east.view.clone(), federation.view("us-east", reviews(vec![], vec![offer])));
+    let view = east.view.clone();
+    let known = federation.view("us-east", reviews(vec![], vec![offer]));
     tokio::spawn(async move {
         for number in 0..2 {
             let (mut client, _) = listener.accept().await.expect("accepted");

@@ -48,7 +48,8 @@ async fn choosy(bytes: watch::Sender<usize>) -> SocketAddr {
         while let Ok((stream, _)) = listener.accept().await {
             let bytes = bytes.clone();
             tokio::spawn(async move {
-                let (mut stream, mut head) = (BufReader::new(stream), String::new());
+                let mut stream = BufReader::new(stream);
+                let mut head = String::new();
                 while !head.ends_with("\r\n\r\n") {
                     stream.read_line(&mut head).await.expect("a head");
                 }

@@ -101,7 +101,8 @@ async fn large_uploads_and_tunnels_also_trigger_dedicated_sessions() {
         let connect = format!("CONNECT {HOST}:{TCP}");
         if is_tunnel {
             let (mut from, mut to) = call.open(&connect).await.into_split();
-            let (sent, mut echoed) = (vec![0; MIB], vec![0; MIB]);
+            let sent = vec![0; MIB];
+            let mut echoed = vec![0; MIB];
             tokio::try_join!(to.write_all(&sent), from.read_exact(&mut echoed)).expect("echoed");
         } else {
             assert_eq!(status(&request(call.east.address, "POST", "/", "", &"x".repeat(MIB)).await), "200");
@@ -114,7 +115,8 @@ async fn large_uploads_and_tunnels_also_trigger_dedicated_sessions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn small_requests_share_one_session_regardless_of_total_bytes() {
     let _files = MANY_FILES_LOCK.lock().await;
-    let (call, body) = (Call::to(app("west").await).await, "x".repeat(16 << 10));
+    let call = Call::to(app("west").await).await;
+    let body = "x".repeat(16 << 10);
     for _ in 0..5 {
         let responses = join_all((0..32).map(|_| request(call.east.address, "POST", "/", "", &body))).await;
         assert!(responses.iter().all(|response| status(response) == "200"));

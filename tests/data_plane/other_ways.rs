@@ -35,7 +35,8 @@ struct Regions {
 impl Regions {
     async fn with(traffic: TrafficPolicy) -> Self {
         let federation = Federation::found(&["us-east", "us-west", "us-north"]);
-        let (listener, (got, far)) = (TcpListener::bind(ANY_PORT).await.expect("bound"), watch::channel(0));
+        let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+        let (got, far) = watch::channel(0);
         let (answering, near) = counting_app("west").await;
         let west = federation.workload("us-west", answering, echo().await).await;
         let north = federation.workload("us-north", listener.local_addr().expect("bound"), echo().await).await;

@@ -149,7 +149,9 @@ async fn a_valid_token_is_admitted_and_an_invalid_one_refused() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let issuer = Issuer::new();
-    let (valid, expired, forged) = (issuer.bearer(LATER), issuer.bearer(1), Issuer::new().bearer(LATER));
+    let valid = issuer.bearer(LATER);
+    let expired = issuer.bearer(1);
+    let forged = Issuer::new().bearer(LATER);
     say(&west.view, &Selector::All, vec![], vec![issuer.1.clone()]);
     for (fields, expected) in [("", "200"), (&*valid, "200"), (&*expired, "401"), (&*forged, "401")] {
         let response = get(east, "/", fields).await;

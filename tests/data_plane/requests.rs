@@ -63,7 +63,8 @@ async fn concurrent_requests_share_sessions() {
 #[ignore = "needs 12000 open files"]
 async fn a_workload_may_open_many_connections_before_it_sends() {
     raise_file_limit();
-    let (federation, app) = (Federation::found(&["us-east"]), app("east").await);
+    let federation = Federation::found(&["us-east"]);
+    let app = app("east").await;
     let east = federation.outbound("us-east", reviews(vec![endpoint("shop/reviews", app, app, None)], vec![])).await;
     let mut opened = Vec::new();
     for _ in 0..ListenerLimits::PUBLIC.pending + 100 {
@@ -159,7 +160,8 @@ async fn an_upload_goes_elsewhere_if_the_application_has_stopped() {
 async fn behind_one_gateway_another_instance_is_reached() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
-    let (gone, behind) = (dead().await, west.address);
+    let gone = dead().await;
+    let behind = west.address;
     let listener = TcpListener::bind(crate::federation::ANY_PORT).await.expect("bound");
     let gateway = listener.local_addr().expect("bound");
     // As a gateway that does not know yet that one of its instances died.
@@ -227,7 +229,8 @@ async fn a_server_with_the_wrong_identity_gets_no_request() {
 /// An application that reads the first `broken` requests and closes without a response. Also returns its request count.
 async fn stumbling_app(broken: usize) -> (std::net::SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(crate::federation::ANY_PORT).await.expect("bound");
-    let (address, seen) = (listener.local_addr().expect("bound"), Arc::new(AtomicUsize::new(0)));
+    let address = listener.local_addr().expect("bound");
+    let seen = Arc::new(AtomicUsize::new(0));
     let counted = seen.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -282,7 +285,8 @@ async fn idempotent_requests_are_retried_on_the_only_instance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_answers_for_instances_without_a_sidecar() {
     let federation = Federation::found(&["us-east", "us-west"]);
-    let (dead, alive) = (dead().await, app("bare").await);
+    let dead = dead().await;
+    let alive = app("bare").await;
     let bare = |app| endpoint("shop/legacy", app, app, None);
     let legacy = reviews(vec![bare(dead), bare(alive)], vec![]);
     let gateway = federation.terminating_gateway("us-west", legacy).await;
@@ -425,7 +429,8 @@ async fn a_virtual_address_is_one_service_whatever_the_client_calls_it() {
             ListenerRole::Service { name: crate::federation::service(), port, extent: Extent::Clusterset },
         )
     };
-    let (http, tcp) = (vip(HTTP), vip(TCP));
+    let http = vip(HTTP);
+    let tcp = vip(TCP);
     for (host, expected) in [("10.0.0.1:9080", "200"), (HOST, "200"), ("other.shop.svc.clusterset.local", "200")] {
         let text = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         let response = exchange(http, &text).await;

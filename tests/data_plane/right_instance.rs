@@ -64,7 +64,8 @@ async fn tcp_tunnel_fails_over_to_a_cluster_that_declares_the_port_as_http() {
 #[test]
 fn subset_session_stops_matching_an_instance_after_a_label_change() {
     let labels = |version: &str| Labels::from([("version".to_owned(), version.to_owned())]);
-    let (cluster, sidecar) = ("us-east".parse().expect("valid"), (LOOPBACK, 15_006).into());
+    let cluster = "us-east".parse().expect("valid");
+    let sidecar = (LOOPBACK, 15_006).into();
     let selection = Selection::Sidecar { id: SidecarId::of(sidecar), variant: Some(VariantId::of(&labels("v1"))) };
     for (version, fits) in [("v1", true), ("v2", false)] {
         let labels = Some(Arc::new(labels(version)));
@@ -81,7 +82,8 @@ async fn tunnel_to_a_named_instance_uses_its_current_address() {
     let servers: Vec<_> = servers.into_iter().map(|bound| bound.expect("bound")).collect();
     let addresses: Vec<_> = servers.iter().map(|server| server.local_addr().expect("bound")).collect();
     let named = |number: usize| {
-        let (hostname, ports) = ("db-0".parse().expect("valid"), [(HTTP, HTTP)].into());
+        let hostname = "db-0".parse().expect("valid");
+        let ports = [(HTTP, HTTP)].into();
         let instance = NamedInstance { hostname, address: addresses[number].ip(), ports, addressable: false };
         let headless = Some([("us-east".parse().expect("valid"), [instance].into())].into());
         Service { headless, ..reviews(addresses.iter().map(|at| endpoint(SERVICE, *at, *at, None)).collect(), vec![]) }

@@ -24,7 +24,8 @@ use crate::mesh_routes::{SILENT, answered, below, client, field, get, name, rout
 /// connection. Returns how many it gave.
 async fn answering(statuses: &'static [u16]) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
-    let (address, count) = (listener.local_addr().expect("bound"), Arc::<AtomicUsize>::default());
+    let address = listener.local_addr().expect("bound");
+    let count = Arc::<AtomicUsize>::default();
     let counted = count.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {

@@ -15,7 +15,8 @@ const NEIGHBOUR: &str = "198.18.0.2";
 const OWN_TOO: &str = "198.18.1.1";
 
 fn machines() -> Result<(Netns, Netns), String> {
-    let (own, neighbour) = (Netns::new("own")?, Netns::new("near")?);
+    let own = Netns::new("own")?;
+    let neighbour = Netns::new("near")?;
     own.run("ip", &["link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", neighbour.name()])?;
     for (machine, address) in [(&own, OWN), (&neighbour, NEIGHBOUR)] {
         machine.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"])?;

@@ -248,7 +248,9 @@ impl Surfaces {
 /// Starts the listener for connections to `application` that were redirected to the sidecar of `workload`.
 pub(crate) fn in_the_clear(federation: &Federation, workload: &Workload, application: SocketAddr) -> SocketAddr {
     let accepting = LimitedListener::bind(ANY_PORT, Direction::Inbound).expect("bound");
-    let (address, plane, shutdown) = (accepting.local_addr(), workload.plane.clone(), federation.shutdown.clone());
+    let address = accepting.local_addr();
+    let plane = workload.plane.clone();
+    let shutdown = federation.shutdown.clone();
     tokio::spawn(async move {
         let metrics = plane.metrics().clone();
         let serve =

@@ -97,8 +97,9 @@ async fn an_instance_is_left_out_as_soon_as_its_service_says_so() {
     let apps = [failing_app().await, counting_app("app").await.0];
     let client = client(&federation, &apps).await;
     // For longer than this test takes.
-    let (first, longest) = (Duration::from_secs(600), Duration::from_secs(600));
-    let outliers = OutlierDetection { server_errors: 1, first, longest, ..OutlierDetection::default() };
+    let ejection = Duration::from_secs(600);
+    let outliers =
+        OutlierDetection { server_errors: 1, first: ejection, longest: ejection, ..OutlierDetection::default() };
     treat(&client, SERVICE, TrafficPolicy { outliers, ..TrafficPolicy::default() });
 
     let mut failed = [0, 0];

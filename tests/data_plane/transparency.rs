@@ -53,12 +53,13 @@ struct Line {
 
 impl Line {
     async fn new(way: Way, change: impl Fn(Service) -> Service) -> Self {
-        let (federation, server) =
-            (Federation::found(&["us-east", "us-west"]), TcpListener::bind(ANY_PORT).await.expect("bound"));
+        let federation = Federation::found(&["us-east", "us-west"]);
+        let server = TcpListener::bind(ANY_PORT).await.expect("bound");
         let app = server.local_addr().expect("bound");
         let workload =
             federation.workload(if matches!(way, Way::ToSidecar) { "us-east" } else { "us-west" }, app, app).await;
-        let (plain, mut gateway) = (reviews(vec![endpoint(SERVICE, app, app, None)], vec![]), None);
+        let plain = reviews(vec![endpoint(SERVICE, app, app, None)], vec![]);
+        let mut gateway = None;
         let behind = |gateway| reviews(vec![], vec![remote("us-west", OtherRegion, gateway)]);
         let called = match way {
             Way::WithoutMesh | Way::ToPlainInstance => plain,
@@ -94,7 +95,8 @@ impl Line {
 
 /// Reads from `end` until EOF, an error or a timeout. Returns the byte count and that outcome as text.
 async fn read_outcome(end: &mut TcpStream) -> String {
-    let (mut count, mut space) = (0, vec![0; 1 << 16]);
+    let mut count = 0;
+    let mut space = vec![0; 1 << 16];
     loop {
         match timeout(OBSERVE_TIMEOUT, end.read(&mut space)).await {
             Ok(Ok(0)) => return format!("{count}, end"),
@@ -196,7 +198,8 @@ async fn tcp_close_reset_and_backpressure_behave_as_without_the_mesh() {
         (SocketAction::Stall, &stalled),
     ];
     let tried = [Way::WithoutMesh].into_iter().chain(MESH_PATHS).map(async |way| {
-        let (line, mut rows) = (Line::new(way, |service| service).await, Vec::new());
+        let line = Line::new(way, |service| service).await;
+        let mut rows = Vec::new();
         for ((act, expected), is_client) in table.into_iter().flat_map(|row| [(row, true), (row, false)]) {
             let (client, server) = line.open().await;
             let (actor, other) = if is_client { (client, server) } else { (server, client) };
@@ -232,8 +235,8 @@ async fn next_probe(local: SocketAddr, peer: SocketAddr) -> Option<u64> {
     // Wait until all data is acknowledged: until then, the table shows the retransmission timer instead of the
     // keepalive timer.
     sleep(Duration::from_millis(500)).await;
-    let (ends, table) =
-        (format!(":{:04X} 0100007F:{:04X} ", local.port(), peer.port()), std::fs::read_to_string("/proc/net/tcp"));
+    let ends = format!(":{:04X} 0100007F:{:04X} ", local.port(), peer.port());
+    let table = std::fs::read_to_string("/proc/net/tcp");
     let timer = table.ok()?.lines().find(|line| line.contains(&ends))?.split_whitespace().nth(5)?.to_owned();
     Some(u64::from_str_radix(timer.strip_prefix("02:")?, 16).ok()? / 100)
 }

@@ -76,7 +76,8 @@ async fn a_cluster_joins_after_the_founders_clock_was_corrected() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn offline_guest_catches_up_on_takeover_fence_and_root_rotation() {
-    let ([mut east, west], mut shop) = (start(["us-east", "us-west"]).await, Cluster::new("shop", "advertise: []"));
+    let [mut east, west] = start(["us-east", "us-west"]).await;
+    let mut shop = Cluster::new("shop", "advertise: []");
     wait_for_keepers(&west, 2).await;
     east.admit(&mut shop, &["--cluster", "shop", "--role", "guest"]).await;
     let _reviews = Workload::run(&west, "reviews", 10, Mesh::None, Offer::Exported).await;

@@ -83,7 +83,8 @@ async fn refuses_altered_backups_and_wrong_keys(cluster: &Cluster, file: &Path, 
     let (other, _) = keygen(cluster, "other.key").await;
     let refused = restore(cluster, file, &other).await;
     assert!(stderr_of(&refused).contains("sealed to another key"), "{}", stderr_of(&refused));
-    let (sealed, spoilt) = (fs::read(file).expect("read"), cluster.path("spoilt.backup"));
+    let sealed = fs::read(file).expect("read");
+    let spoilt = cluster.path("spoilt.backup");
     let middle = sealed.len() / 2;
     let flipped = [&sealed[..middle], &[sealed[middle] ^ 1], &sealed[middle + 1..]].concat();
     for content in [&flipped, &sealed[..sealed.len() - 1], &sealed[..middle]] {

@@ -151,7 +151,8 @@ async fn tunnels(client: &Client) -> f64 {
 
 /// The next response on a connection: its status line and its body.
 async fn response(stream: &mut BufReader<TcpStream>) -> (String, String) {
-    let (mut status, mut length) = (String::new(), 0);
+    let mut status = String::new();
+    let mut length = 0;
     stream.read_line(&mut status).await.expect("a status line");
     loop {
         let mut line = String::new();

@@ -35,11 +35,12 @@ async fn serve(mut stream: TcpStream, cluster: &'static str, turn: Arc<Mutex<()>
 
 /// Offers one instance of `details` as `count`.
 async fn offer(cluster: &Cluster, count: u8) {
-    let (addresses, turn): (Vec<Ipv4Addr>, Arc<Mutex<()>>) =
-        ((100..100 + count).map(|host| cluster.host(host)).collect(), Arc::default());
+    let addresses: Vec<Ipv4Addr> = (100..100 + count).map(|host| cluster.host(host)).collect();
+    let turn: Arc<Mutex<()>> = Arc::default();
     for address in &addresses {
         let listener = TcpListener::bind((*address, HTTP)).await.expect("the test's own address");
-        let (name, turn) = (cluster.name, turn.clone());
+        let name = cluster.name;
+        let turn = turn.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(serve(stream, name, turn.clone()));
@@ -87,6 +88,7 @@ async fn cluster_gets_calls_by_real_capacity_not_advertised_instance_count() {
     offer(&west, CLAIMED).await;
     eu.sees("details", "us-east", 1).await;
     eu.sees("details", "us-west", CLAIMED.into()).await;
-    let (by_west, all) = (by_west(&eu, 4).await, 4 * CALLS);
+    let by_west = by_west(&eu, 4).await;
+    let all = 4 * CALLS;
     assert!(3 * by_west < 2 * all, "{by_west} of {all}");
 }

@@ -104,8 +104,9 @@ async fn tokens_expire_and_revocations_outlast_a_sleep() {
     let federation = Federation::start().await;
     let east = &federation.east;
     let token = async |name: &str, ttl| east.token("--workload", &format!("shop/{name}"), ttl).await;
-    let (short, long, revoked) =
-        (token("short", "1h").await, token("long", "48h").await, token("revoked", "48h").await);
+    let short = token("short", "1h").await;
+    let long = token("long", "48h").await;
+    let revoked = token("revoked", "48h").await;
     let banned = Client::by_token(east, &text(&revoked["token"]), "revoked", 12);
     wait_until("a certificate", async || banned.is_ready().await).await;
     east.ask(["token", "delete", &text(&revoked["id"])]).await;

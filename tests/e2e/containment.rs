@@ -105,7 +105,8 @@ impl Thief {
 
     /// Forges a cluster CA below the stolen one, and a certificate from it.
     fn forge_below(&self, cluster: &str, id: &str) -> Forged {
-        let (key, own) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
+        let key = KeyPair::generate().expect("a key");
+        let own = KeyPair::generate().expect("a key");
         let mut params = chain_params(&format!("spiffe://{cluster}.{DOMAIN}"));
         params.distinguished_name.push(rcgen::DnType::CommonName, cluster);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -293,7 +294,8 @@ async fn propose(compromised: &Cluster, channel: &Channel, command: &Command) ->
     let command = serde_json::to_vec(command).expect("serializable");
     let credentials = GatewayCredentials::load(&compromised.path("data/identity")).expect("a gateway's");
     let node = compromised.status().await["registry"]["node"].as_u64().expect("a number");
-    let (number, key) = (NUMBER.fetch_add(1, Ordering::Relaxed), credentials.key());
+    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+    let key = credentials.key();
     let text =
         [b"isthmus registry command\0".as_slice(), &[0; 32], &node.to_be_bytes(), &number.to_be_bytes(), &command]
             .concat();

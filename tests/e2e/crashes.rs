@@ -77,12 +77,14 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
     let mut cluster = Cluster::new("us-east", "found: true");
     cluster.start(None);
     cluster.ready().await;
-    let (key, file) = (cluster.path("backup.key"), cluster.path("federation.backup"));
+    let key = cluster.path("backup.key");
+    let file = cluster.path("federation.backup");
     let recipient = cluster.ask(["backup", "keygen", "--out", key.to_str().expect("text")]).await["recipient"].clone();
     let create = ["backup", "create", file.to_str().expect("text"), "--recipient", recipient.as_str().expect("text")];
     wait_until("a backup", async || cluster.cli(create).await.status.success()).await;
     cluster.crash().await;
-    let (data, before) = (cluster.path("data"), cluster.path("before"));
+    let data = cluster.path("data");
+    let before = cluster.path("before");
     fs::rename(&data, &before).expect("there");
 
     let restore = ["restore", "federation.backup", "--identity", "backup.key", "--config", "gateway.yaml"];

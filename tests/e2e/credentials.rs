@@ -44,7 +44,8 @@ async fn entry(asked: &Cluster, name: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn rebuilt_cluster_rejoins_once_its_old_gateway_is_down_unless_fenced() {
-    let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
+    let mut east = founder().await;
+    let mut west = Cluster::new("us-west", "");
     let declared = json!({ "credentials": [credential(&east, &west, &[]).await] });
     configure(&west, &east, "");
     configure(&east, &west, &format!("declare: {declared}"));
@@ -81,7 +82,8 @@ async fn rebuilt_cluster_rejoins_once_its_old_gateway_is_down_unless_fenced() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn rebuilt_founder_waits_for_takeover_instead_of_founding_a_new_federation() {
-    let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
+    let mut east = founder().await;
+    let mut west = Cluster::new("us-west", "");
     let rights = ["--role", "keeper", "--administrator"];
     let credentials = [credential(&east, &east, &rights).await, credential(&east, &west, &rights).await];
     let rules = json!([{ "scope": "shop/cards", "clusters": ["us-east"] }]);

@@ -62,7 +62,8 @@ async fn no_request_fails_behind_a_full_queue_or_at_a_round_trip_of_800_ms() {
     // Reno fills a queue; BBR would not.
     pair.wan.sysctl("net.ipv4.tcp_congestion_control=reno").expect("set");
     pair.line().set(Conditions { queue_delay_max: Duration::from_secs(1), ..Conditions::millis(40).mbit(5) });
-    let (others, routes) = (pair.route(Way::Direct, 0, Pair::HTTP).await, routes(&pair, 1..3).await);
+    let others = pair.route(Way::Direct, 0, Pair::HTTP).await;
+    let routes = routes(&pair, 1..3).await;
     others
         .transfer(Transfer::Download, 4, Duration::from_secs(2), || assert_all_succeed(&routes, 30))
         .expect("not cut");

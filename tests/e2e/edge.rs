@@ -63,7 +63,8 @@ async fn mirror(address: SocketAddr) {
 
 /// A load balancer that says, in version 2 of the PROXY protocol, that all its clients come from 192.0.2.7.
 async fn balancer(cluster: &Cluster) {
-    let (own, to) = (cluster.host(BALANCER).into(), cluster.at(HTTPS));
+    let own = cluster.host(BALANCER).into();
+    let to = cluster.at(HTTPS);
     let listener = TcpListener::bind(SocketAddr::new(own, HTTPS)).await.expect("bound");
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
@@ -125,7 +126,8 @@ async fn edge() -> Edge {
     certify_in(east, "a", "DNS:www.example.com,DNS:example.com").await;
     certify_in(east, "b", "DNS:*.example.org").await;
     let mut config = fs::read_to_string(east.path("gateway.yaml")).expect("written");
-    let (https, http) = (east.at(HTTPS), east.at(CLEAR));
+    let https = east.at(HTTPS);
+    let http = east.at(CLEAR);
     config += &format!("ingress: {{gateway: public, https: \"{https}\", http: \"{http}\", certificates: tls}}\n");
     config += &format!("proxy_protocol: {{ingress: [{}]}}\n", east.host(BALANCER));
     fs::write(east.path("gateway.yaml"), config).expect("written");
@@ -239,12 +241,14 @@ async fn clients_from_outside_reach_services_by_routes() {
 #[ignore = "needs curl, openssl"]
 async fn a_route_passes_tls_through() {
     let edge = edge().await;
-    let (east, host) = (&edge.east, "vault.example.net");
+    let east = &edge.east;
+    let host = "vault.example.net";
     fs::create_dir(east.path("vault")).expect("a directory");
     let [key, certificate] = ["key", "crt"].map(|ending| east.path(&format!("vault/tls.{ending}")));
     certify_in(east, "../vault/tls", &format!("DNS:{host}")).await;
     let address = format!("{}:{TCP}", east.host(41));
-    let (key, certificate) = (key.display().to_string(), certificate.display().to_string());
+    let key = key.display().to_string();
+    let certificate = certificate.display().to_string();
     let args = ["s_server", "-www", "-quiet", "-accept", &address, "-key", &key, "-cert", &certificate];
     let _vault = tokio::process::Command::new("openssl").args(args).kill_on_drop(true).spawn().expect("openssl runs");
     let route = format!(

@@ -215,7 +215,8 @@ impl Cluster {
 
     /// Waits for a stopping gateway to exit, and asserts that it did not reach its drain timeout.
     pub(crate) async fn wait_until_drained(&mut self) {
-        let (status, log) = (self.process().wait().await, self.process().stderr());
+        let status = self.process().wait().await;
+        let log = self.process().stderr();
         assert!(status.success() && !log.contains("requests that are still open are dropped"), "{log}");
     }
 
@@ -457,7 +458,8 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("made");
     for entry in fs::read_dir(from).expect("readable") {
         let entry = entry.expect("an entry");
-        let (path, kind) = (to.join(entry.file_name()), entry.file_type().expect("known"));
+        let path = to.join(entry.file_name());
+        let kind = entry.file_type().expect("known");
         if kind.is_dir() {
             copy(&entry.path(), &path);
         } else if kind.is_file() {

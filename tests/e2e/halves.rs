@@ -45,8 +45,8 @@ struct Half<'a> {
 
 impl<'a> Half<'a> {
     async fn start(caller: &'a Cluster, callee: &'a Cluster) -> Self {
-        let (reviews, ratings) =
-            (Workload::exported(callee, "reviews", 20).await, Workload::exported(callee, "ratings", 21).await);
+        let reviews = Workload::exported(callee, "reviews", 20).await;
+        let ratings = Workload::exported(callee, "ratings", 21).await;
         // The test calls from the router.
         let client = Client::run_with(caller, "productpage", 30, "outbound_sources: [10.0.0.0/8]\n").await;
         Self { caller, callee, client, _reviews: reviews, ratings }

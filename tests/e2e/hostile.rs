@@ -315,7 +315,8 @@ struct Crowd {
 
 impl Crowd {
     async fn gather(surface: &Surface, sources: &Loopback) -> Self {
-        let (before, began) = (resident(surface.pid), Instant::now());
+        let before = resident(surface.pid);
+        let began = Instant::now();
         let mut silent = Vec::with_capacity(IDLE);
         for number in 0..IDLE {
             let source: IpAddr = sources.ip(1 + u8::try_from(number % SOURCES).expect("few")).into();

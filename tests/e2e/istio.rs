@@ -99,13 +99,15 @@ impl Shop {
         add_ingress(&clusters[0]).await;
         federate(&mut clusters).await;
         let [east, west] = clusters;
-        let (echo, other) = (east.host(20), east.host(21));
+        let echo = east.host(20);
+        let other = east.host(21);
         east.write("echo.yaml", &manifests("echo", &[echo], Mesh::Sidecar, Offer::Exported));
         east.write("other.yaml", &manifests("other", &[other], Mesh::None, Offer::Private));
         let [first, second] =
             [("echo", echo), ("other", other)].map(|(name, ip)| app(east.directory(), name, (ip, HTTP).into(), &[]));
         let processes = [first, second, sidecar(&east, "echo", echo, "").await];
-        let (near, far) = (Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await);
+        let near = Client::run(&east, "productpage", 30).await;
+        let far = Client::run(&west, "productpage", 30).await;
         Self { east, west, near, far, echo, _processes: processes }
     }
 
@@ -119,7 +121,8 @@ impl Shop {
                 return curl(&[options, &["-x", "", "-H", "Host: www.example.com", &url]].concat()).await;
             }
         };
-        let (proxy, url) = (proxy.to_string(), format!("http://{}:{HTTP}{path}", host("echo")));
+        let proxy = proxy.to_string();
+        let url = format!("http://{}:{HTTP}{path}", host("echo"));
         curl(&[options, &["-x", &proxy, &url]].concat()).await
     }
 

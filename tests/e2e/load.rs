@@ -44,7 +44,8 @@ impl Load {
         let stop = CancellationToken::new();
         let mut clients = JoinSet::new();
         for number in 0..CLIENTS {
-            let (samples, stop) = (samples.clone(), stop.clone());
+            let samples = samples.clone();
+            let stop = stop.clone();
             clients.spawn(async move {
                 let period = Duration::from_secs(1) * CLIENTS / rate;
                 let mut turn = interval(period);

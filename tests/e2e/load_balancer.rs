@@ -19,7 +19,8 @@ const NO_HEADER: &str = "reason=\"proxy_header\"";
 
 /// Starts HAProxy in front of the east-west port of `cluster`.
 async fn start_haproxy(cluster: &Cluster, option: &str) -> Process {
-    let (host, to) = (cluster.host(BALANCER_HOST), cluster.at(port::EAST_WEST));
+    let host = cluster.host(BALANCER_HOST);
+    let to = cluster.at(port::EAST_WEST);
     let at = SocketAddr::from((host, port::EAST_WEST));
     let config = format!(
         "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 1m\n  timeout server 1m\n\

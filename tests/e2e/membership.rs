@@ -33,7 +33,8 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
     let [east, mut west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _here = Workload::exported(&east, "reviews", 20).await;
     let _there = Workload::exported(&west, "details", 20).await;
-    let (of_east, of_west) = (Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await);
+    let of_east = Client::run(&east, "productpage", 30).await;
+    let of_west = Client::run(&west, "productpage", 30).await;
     answers_from(of_east.outbound(), "details", "us-west").await;
     answers_from(of_west.outbound(), "reviews", "us-east").await;
 

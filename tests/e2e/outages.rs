@@ -24,8 +24,8 @@ async fn the_only_voter_hands_its_vote_to_a_sibling_before_it_stops() {
 #[ignore = "needs more time"]
 async fn a_gateway_is_found_at_a_new_address_without_a_quorum() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
-    let (mut shop, token) =
-        (Cluster::new("shop", ""), east.ask(["token", "create", "--cluster", "shop", "--role", "guest"]).await);
+    let mut shop = Cluster::new("shop", "");
+    let token = east.ask(["token", "create", "--cluster", "shop", "--role", "guest"]).await;
     shop.start(Some(&text(&token["token"])));
     let _reviews = Workload::run(&west, "reviews", 20, Mesh::None, Offer::Exported).await;
     answers_from(shop.at(port::EGRESS), "reviews", "us-west").await;

@@ -89,7 +89,9 @@ impl Network {
         }
         let [east, west, eu] = &self.clusters;
         wait_until("all replicas to be at the same revision", async || {
-            let (a, b, c) = (east.revision().await, west.revision().await, eu.revision().await);
+            let a = east.revision().await;
+            let b = west.revision().await;
+            let c = eu.revision().await;
             a == b && b == c
         })
         .await;

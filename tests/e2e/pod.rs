@@ -25,8 +25,8 @@ struct Pod {
 
 impl Pod {
     async fn new() -> Self {
-        let (own, node) =
-            (Netns::new("pod").expect("a network namespace"), Netns::new("node").expect("a network namespace"));
+        let own = Netns::new("pod").expect("a network namespace");
+        let node = Netns::new("node").expect("a network namespace");
         let run = |netns: &Netns, script: String| netns.run("sh", &["-ec", &script]).expect("a network");
         let link = |[v4, v6]: [&str; 2]| {
             format!("ip addr add {v4}/24 dev eth0; ip addr add {v6}/64 dev eth0 nodad; ip link set eth0 up")
@@ -116,7 +116,8 @@ async fn ipv4_and_ipv6_traffic_is_redirected_through_the_sidecar() {
         wait_for(&script, async || netns.run("bash", &["-c", &script]).ok().filter(has_status)).await
     };
 
-    let (gateway, url) = (cluster.at(port::EGRESS), format!("http://{}:{HTTP}/", host("reviews")));
+    let gateway = cluster.at(port::EGRESS);
+    let url = format!("http://{}:{HTTP}/", host("reviews"));
     let answer = answers(own, get(&gateway.ip().to_string(), gateway.port(), &url), "200").await;
     assert!(answer.contains("spiffe://us-east.acme.mesh/gateway/"), "{answer}");
     for (inside, outside) in POD.into_iter().zip(NODE) {
@@ -168,7 +169,8 @@ async fn one_scrape_has_the_metrics_of_the_sidecar_and_of_the_application() {
         classic.ends_with("isthmus_application_metrics_up 1\nsales_total 7\n") && !classic.contains("# EOF"),
         "{classic}"
     );
-    let (mut stream, mut open) = (TcpStream::connect(client.status()).await.expect("listening"), String::new());
+    let mut stream = TcpStream::connect(client.status()).await.expect("listening");
+    let mut open = String::new();
     let request = "GET /metrics/merged HTTP/1.1\r\nhost: a\r\naccept: application/openmetrics-text\r\n\r\n";
     stream.write_all(request.as_bytes()).await.expect("written");
     stream.read_to_string(&mut open).await.expect("text");

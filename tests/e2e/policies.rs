@@ -17,7 +17,8 @@ fn policy(action: &str, rules: &str) -> String {
 async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&east, "reviews", 20).await;
-    let (near, far) = (Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await);
+    let near = Client::run(&east, "productpage", 30).await;
+    let far = Client::run(&west, "productpage", 30).await;
     west.sees("reviews", "us-east", 1).await;
     let ways = [near.outbound(), far.outbound(), east.at(port::EGRESS)];
     for way in ways {

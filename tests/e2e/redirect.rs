@@ -34,9 +34,11 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);
     east.process().wait_for_output("founded the federation").await;
-    let (app, client) = (east.host(20), east.host(30));
+    let app = east.host(20);
+    let client = east.host(30);
     east.write("reviews.yaml", &manifests("reviews", &[app], Mesh::Sidecar, Offer::Exported));
-    let (http, tcp) = (format!("{app}:{HTTP}"), format!("{app}:{TCP}"));
+    let http = format!("{app}:{HTTP}");
+    let tcp = format!("{app}:{TCP}");
     let args = ["--service", "reviews", "--cluster", east.name, "--listen", &http, "--tcp-echo", &tcp];
     let _app = east.spawn("app", ["sample-app"].into_iter().chain(args));
     let _beside_app = sidecar(&east, "reviews", app, "").await;
@@ -97,14 +99,16 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
     east.start(None);
     east.process().wait_for_output("founded the federation").await;
     for (number, mode) in [(20, "permissive"), (21, "strict")] {
-        let (service, app) = (format!("reviews-{mode}"), east.host(number));
+        let service = format!("reviews-{mode}");
+        let app = east.host(number);
         let manifests = manifests(&service, &[app], Mesh::Sidecar, Offer::Exported);
         // The port names declare no protocol.
         east.write(
             &format!("{service}.yaml"),
             &manifests.replace("name: http", "name: a").replace("name: tcp", "name: b"),
         );
-        let (http, tcp) = (format!("{app}:{HTTP}"), format!("{app}:{TCP}"));
+        let http = format!("{app}:{HTTP}");
+        let tcp = format!("{app}:{TCP}");
         let args = ["--service", &service, "--cluster", east.name, "--listen", &http, "--tcp-echo", &tcp];
         let _app = east.spawn(&format!("app-{mode}"), ["sample-app"].into_iter().chain(args));
         // REDIRECT sends connections that leave by loopback to 127.0.0.1; others arrive at the workload's address.

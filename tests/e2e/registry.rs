@@ -20,7 +20,8 @@ const CERTIFICATE_TTL: &str = "1m";
 pub(crate) async fn agreed(cluster: &Cluster) -> (BTreeSet<String>, BTreeSet<String>) {
     let names =
         |list: &Value, key: &str| list.as_array().expect("a list").iter().map(|entry| text(&entry[key])).collect();
-    let (tokens, services) = (cluster.ask(["token", "list"]).await, cluster.ask(["services"]).await);
+    let tokens = cluster.ask(["token", "list"]).await;
+    let services = cluster.ask(["services"]).await;
     (names(&tokens["tokens"], "id"), names(&services["services"], "name"))
 }
 
@@ -40,11 +41,13 @@ pub(crate) async fn mint(cluster: &Cluster) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_moment() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
-    let (mut minted, mut offered) = (BTreeSet::new(), BTreeSet::new());
+    let mut minted = BTreeSet::new();
+    let mut offered = BTreeSet::new();
     for round in 0..ROUNDS {
         for victim in 0..clusters.len() {
             // Writes are under way everywhere: an export in the victim, an export in another, a token.
-            let (writer, other) = ((victim + 1) % clusters.len(), (victim + 2) % clusters.len());
+            let writer = (victim + 1) % clusters.len();
+            let other = (victim + 2) % clusters.len();
             for (kind, cluster) in [("victim", &clusters[victim]), ("other", &clusters[other])] {
                 let service = format!("{kind}-{round}-{victim}");
                 cluster.write(
@@ -73,7 +76,9 @@ async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_momen
     }
     let [east, west, eu] = &clusters;
     let same = async || {
-        let (a, b, c) = (east.revision().await, west.revision().await, eu.revision().await);
+        let a = east.revision().await;
+        let b = west.revision().await;
+        let c = eu.revision().await;
         a == b && b == c
     };
     wait_until("all replicas to be at the same revision", same).await;

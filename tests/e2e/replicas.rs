@@ -36,8 +36,10 @@ async fn restart(gateway: &mut Cluster) {
 #[ignore = "needs more time"]
 async fn a_rolling_restart_of_every_gateway_loses_no_request() {
     let [east, west] = start(["us-east", "us-west"]).await;
-    let (second_east, second_west) = (second(&east, 2).await, second(&west, 2).await);
-    let (mut east, mut west) = ([east, second_east], [west, second_west]);
+    let second_east = second(&east, 2).await;
+    let second_west = second(&west, 2).await;
+    let mut east = [east, second_east];
+    let mut west = [west, second_west];
     let _reviews = Workload::exported(&west[0], "reviews", 20).await;
     let _ratings = Workload::run(&west[0], "ratings", 21, Mesh::None, Offer::Exported).await;
     let client = Client::run(&east[0], "productpage", 30).await;

@@ -89,11 +89,15 @@ async fn passes(proxy: SocketAddr, unit: &str) -> Option<bool> {
 
 /// Returns the number of calls that pass, one per `pause`, until several in a row are refused.
 async fn until_refused(proxy: SocketAddr, unit: &str, pause: Duration) -> usize {
-    let (mut passed, mut refused) = (0, 0);
+    let mut passed = 0;
+    let mut refused = 0;
     while refused < 20 {
         tokio::time::sleep(pause).await;
         match passes(proxy, unit).await {
-            Some(true) => (passed, refused) = (passed + 1, 0),
+            Some(true) => {
+                passed += 1;
+                refused = 0;
+            }
             Some(false) => refused += 1,
             None => {}
         }
@@ -107,7 +111,8 @@ async fn rate(proxy: SocketAddr, unit: &str) -> usize {
     const SKIPPED: u64 = 3;
     const COUNTED: u64 = 3;
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).expect("later").as_secs();
-    let (first, mut passed) = (second() + SKIPPED, 0);
+    let first = second() + SKIPPED;
+    let mut passed = 0;
     while second() < first + COUNTED {
         let began = second();
         if passes(proxy, unit).await == Some(true) && began >= first {

@@ -191,7 +191,8 @@ impl Grpc {
     /// Row 5.
     async fn flooded(&self) {
         for Flood { what, frames, ends } in http2::floods(self.calls[0], "gateway") {
-            let (before, began) = (resident(self.pid), Instant::now());
+            let before = resident(self.pid);
+            let began = Instant::now();
             let flooding = async {
                 let mut peer = Peer::open(self.at.open().await).await;
                 if ends {
@@ -314,7 +315,8 @@ async fn grpc_services_survive_hostile_calls_with_bounded_memory() {
     let gateway = east.process().pid().expect("it runs");
     let east_west = east.at(port::EAST_WEST);
     let own = OWN_SNI.to_owned();
-    let (member, trusting) = (member(&east), || newcomer(&east));
+    let member = member(&east);
+    let trusting = || newcomer(&east);
     let grpc = |what, at, calls| Grpc { what, at, calls, pid: gateway };
     let all = [
         grpc("east-west, of a member", At::Tls(east_west, member, own.clone()), &grpc::GATEWAYS),

@@ -97,7 +97,8 @@ async fn export_shares_split_calls_but_move_local_calls_only_with_consent() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let (_blue, mut green) = tokio::join!(east.run_reviews(""), west.run_reviews("isthmus.dev/share: '100'"));
     let (own, other) = tokio::join!(Client::run(&east, "productpage", 30), Client::run(&eu, "productpage", 30));
-    let [own, other] = [own.outbound(), other.outbound()];
+    let own = own.outbound();
+    let other = other.outbound();
     for (cluster, exporter) in [(&east, "us-west"), (&eu, "us-west"), (&eu, "us-east")] {
         cluster.sees("reviews", exporter, 1).await;
     }

@@ -38,8 +38,8 @@ async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
     west.wait_for_fault_tolerance("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
     let west_2 = west.add_gateway("gw-2").await;
     wait_for_keepers(&west, 4).await;
-    let (_reviews, client) =
-        (Workload::exported(&west, "reviews", 20).await, Client::run(&west, "productpage", 30).await);
+    let _reviews = Workload::exported(&west, "reviews", 20).await;
+    let client = Client::run(&west, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     let load = Load::start(client.outbound(), "reviews", 50);
     west.assert_cli_fails(TAKE_OVER, "a majority of the voters answers").await;
@@ -216,8 +216,10 @@ async fn takeover_needs_manual_resolution_if_the_lost_side_began_a_root_rotation
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn the_operator_of_an_offline_root_signs_the_takeover() {
-    let (vault, other) = (Vault::new(DOMAIN).await, Vault::new(DOMAIN).await);
-    let (mut east, mut west) = (founded_from_files(&vault).await, Cluster::new("us-west", ""));
+    let vault = Vault::new(DOMAIN).await;
+    let other = Vault::new(DOMAIN).await;
+    let mut east = founded_from_files(&vault).await;
+    let mut west = Cluster::new("us-west", "");
     west.start(Some(&east.join_token("us-west").await));
     wait_until("the join and a renewal to wait", async || east.status().await["issuance"]["waiting"] == 2).await;
     ca(&east, &["pending", "--export", "requests.json"]).await;
@@ -248,8 +250,8 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
 async fn witness_preserves_quorum_after_a_cluster_loss_and_guest_has_no_vote() {
     let [mut east, west] = start(["us-east", "us-west"]).await;
     let admit = async |name, role| {
-        let (mut cluster, token) =
-            (Cluster::new(name, ""), east.ask(["token", "create", "--cluster", name, "--role", role]).await);
+        let mut cluster = Cluster::new(name, "");
+        let token = east.ask(["token", "create", "--cluster", name, "--role", role]).await;
         assert_eq!(token["role"], role);
         cluster.start(Some(&text(&token["token"])));
         cluster.ready().await;

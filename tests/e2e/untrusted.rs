@@ -40,7 +40,8 @@ async fn a_guest_that_was_off_before_a_cluster_joined_does_not_block_its_export_
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn untrusted_cluster_needs_explicit_grants_to_call_or_export() {
-    let ([east], mut laptop) = (start(["us-east"]).await, Cluster::new("laptop", ""));
+    let [east] = start(["us-east"]).await;
+    let mut laptop = Cluster::new("laptop", "");
     east.admit(&mut laptop, &["--cluster", "laptop", "--role", "untrusted"]).await;
     let _reviews = Workload::run(&east, "reviews", 10, Mesh::Sidecar, Offer::Private).await;
     let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Private).await;

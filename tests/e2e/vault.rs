@@ -72,7 +72,8 @@ impl Vault {
             let domain = requests.federation.trust_domain(&asking.cluster);
             let id = SpiffeId::gateway(domain, asking.gateway.clone());
             let certificates = root.certify(&asking.requests, &id, DUE_AT_ONCE, SystemTime::now()).expect("signed");
-            let (cluster, gateway) = (asking.cluster.clone(), asking.gateway.clone());
+            let cluster = asking.cluster.clone();
+            let gateway = asking.gateway.clone();
             Signed { cluster, gateway, authority_key: asking.requests.authority_key, certificates }
         });
         let signed = SignedFile::new(requests.federation.clone(), root.digest(), signed.collect());

@@ -48,7 +48,8 @@ pub(crate) fn reviews(cluster: &Cluster, instances: &[Instance]) -> String {
     };
     let service = manifests("reviews", &[], Mesh::Sidecar, Offer::Exported);
     let mut parts = service.split("---\n");
-    let (service, export) = (parts.next().expect("a service"), parts.nth(1).expect("an export"));
+    let service = parts.next().expect("a service");
+    let export = parts.nth(1).expect("an export");
     let slices = instances.iter().map(slice);
     [service.to_owned(), export.to_owned()].into_iter().chain(slices).collect::<Vec<_>>().join("---\n")
 }

@@ -108,7 +108,8 @@ impl Client {
 
     /// Starts a sidecar at the site of `pods`, which runs no gateway, and attaches it to `gateways`.
     pub(crate) async fn run_at_site(pods: &Cluster, gateways: &[&Cluster], name: &'static str, extra: &str) -> Self {
-        let (ip, token) = (pods.host(30), gateways[0].token("--workload", &format!("shop/{name}"), "1h").await);
+        let ip = pods.host(30);
+        let token = gateways[0].token("--workload", &format!("shop/{name}"), "1h").await;
         let controls: Vec<String> = gateways.iter().map(|gateway| gateway.at(port::CONTROL).to_string()).collect();
         configure(pods, name, ip, &format!("token: {}\ngateways: {controls:?}\n{extra}", text(&token["token"])));
         Self { name, sidecar: start_sidecar(pods, name, ip).await, ip }
@@ -116,7 +117,8 @@ impl Client {
 
     /// Starts the sidecar with that token, without waiting for it.
     pub(crate) fn by_token(cluster: &Cluster, token: &str, name: &'static str, number: u8) -> Self {
-        let (ip, control) = (cluster.host(number), cluster.at(port::CONTROL));
+        let ip = cluster.host(number);
+        let control = cluster.at(port::CONTROL);
         configure(cluster, name, ip, &format!("token: {token}\ngateways: [\"{control}\"]\n"));
         Self { name, sidecar: spawn_sidecar(cluster, name), ip }
     }
@@ -236,7 +238,8 @@ pub(crate) fn service_export(service: &str) -> String {
 }
 
 pub(crate) async fn application(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
-    let (http, tcp) = (format!("{ip}:{HTTP}"), format!("{ip}:{TCP}"));
+    let http = format!("{ip}:{HTTP}");
+    let tcp = format!("{ip}:{TCP}");
     let args = ["sample-app", "--service", service, "--cluster", cluster.name, "--listen", &http, "--tcp-echo", &tcp];
     let app = cluster.spawn(&format!("{service}.app"), args);
     // Wait until the application listens: an instance is ready until its first probe, which would otherwise fail.

@@ -67,7 +67,8 @@ fn keys(reading: &ParsedFile) -> BTreeSet<ObjectKey> {
 fn is_the_same_in_json(text: &str) {
     let Ok(value) = parse::<Value>(&Chunk { line: 1, text }) else { return };
     let json = escaped(&serde_json::to_string(&value).expect("JSON"));
-    let (yaml, json) = (reading(text), reading(&json));
+    let yaml = reading(text);
+    let json = reading(&json);
     let without_lines = |reading: &ParsedFile| -> Vec<(ObjectKey, Object)> {
         objects(reading, 0).into_iter().map(|(key, _, object)| (key, object)).collect()
     };
@@ -81,7 +82,9 @@ fn are_the_same_together(above: &str, below: &str) {
         return;
     }
     let above = format!("{above}\n");
-    let (first, second, both) = (reading(&above), reading(below), reading(&format!("{above}---\n{below}")));
+    let first = reading(&above);
+    let second = reading(below);
+    let both = reading(&format!("{above}---\n{below}"));
     if first.problems.list.len() + second.problems.list.len() > PROBLEMS_PER_FILE_MAX {
         return;
     }

@@ -72,7 +72,8 @@ async fn requests(bytes: &[u8], step: usize) -> Vec<Message> {
             Response::new(Body::empty())
         })
     };
-    let (stream, drain): (BoxedStream, _) = (Box::new(AbortableStream::endless(far)), CancellationToken::new());
+    let stream: BoxedStream = Box::new(AbortableStream::endless(far));
+    let drain = CancellationToken::new();
     let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, || true, handle);
     let _ =
         timeout(NOTHING_COMES, async { tokio::select!(() = serving => {}, () = write(bytes, step, near) => {}) }).await;

@@ -57,10 +57,8 @@ fn found(path: &str, prefix: &str, asked: &str) -> Option<u16> {
     let route = HttpRoute { parents, rules: rules.into(), ..HttpRoute::default() };
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
     let all = OrdMap::unit(name, Arc::new(route));
-    let (routes, of_service) = (
-        RouteTable::for_gateway(&all, "public", None),
-        ByService::from_catalog(&all).routes_for(&"shop/reviews".parse().expect("valid"), &[], None),
-    );
+    let routes = RouteTable::for_gateway(&all, "public", None);
+    let of_service = ByService::from_catalog(&all).routes_for(&"shop/reviews".parse().expect("valid"), &[], None);
     let in_mesh = of_service.for_port(80).expect("it has routes").match_request(&Asked(asked));
     let at_edge = routes.match_request(Scheme::Https, "example.com", &Asked(asked));
     assert_eq!(at_edge.map(|(matched, _)| matched), in_mesh);

@@ -71,13 +71,13 @@ impl World {
         let mut view = View::empty(site.clone(), Coverage::Complete);
         for (name, _) in CLUSTERS[1..].iter().zip(self.members).filter(|(_, member)| *member) {
             let locality = site.locality.clone();
-            let (proximity, gateways) = (locality.proximity(&locality), BTreeMap::new());
+            let proximity = locality.proximity(&locality);
             let cluster = RemoteCluster {
                 trust: Default::default(),
                 name: name.parse().expect("valid"),
                 locality,
                 proximity,
-                gateways,
+                gateways: BTreeMap::new(),
             };
             view.clusters.insert(cluster.name.clone(), cluster.into());
         }
@@ -148,7 +148,8 @@ impl Request {
 #[test]
 fn decisions() {
     check!().with_iterations(15_000).with_type::<(World, Request)>().for_each(|(world, request)| {
-        let (view, may_land_on) = (world.view(), request.may_land_on(world));
+        let view = world.view();
+        let may_land_on = request.may_land_on(world);
         let decision = request.decide(&view);
         match &decision {
             Ok(landed) => assert!(may_land_on.contains(landed), "{landed} of {may_land_on:?}"),

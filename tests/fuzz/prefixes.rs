@@ -18,7 +18,8 @@ pub(crate) enum Answer<T, E> {
 /// and that the parser only asks for more bytes than it has.
 pub(crate) fn agree<T: Debug + PartialEq, E: Debug + PartialEq>(bytes: &[u8], read: impl Fn(&[u8]) -> Answer<T, E>) {
     let step = bytes.len() / PREFIXES_MAX + 1;
-    let (mut last, mut least) = (None, 0);
+    let mut last = None;
+    let mut least = 0;
     for end in (0..bytes.len()).step_by(step).chain([bytes.len()]) {
         match (read(&bytes[..end]), &last) {
             (Answer::NeedMore(total), None) => {

@@ -44,7 +44,8 @@ fn is_as_written(bytes: &[u8], source: Option<SocketAddr>) {
         return assert_eq!(words[..2], ["PROXY", "UNKNOWN"]);
     };
     let family = if source.is_ipv4() { "TCP4" } else { "TCP6" };
-    let (ip, port) = (words[2].parse(), source.port().to_string());
+    let ip = words[2].parse();
+    let port = source.port().to_string();
     assert_eq!((words[0], words[1], words[4], words.len()), ("PROXY", family, &*port, 6));
     assert_eq!(ip, Ok(source.ip()));
 }
@@ -127,7 +128,8 @@ impl Written {
         let destination = self.destination.like(self.source);
         if !self.binary {
             let family = if matches!(self.source, Ip::Four(_)) { "TCP4" } else { "TCP6" };
-            let (from, to) = (self.source.address(), destination.address());
+            let from = self.source.address();
+            let to = destination.address();
             return format!("PROXY {family} {from} {to} {} {}\r\n", self.ports.0, self.ports.1).into_bytes();
         }
         let kind = if matches!(self.source, Ip::Four(_)) { 0x11 } else { 0x21 };

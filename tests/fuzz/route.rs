@@ -130,8 +130,8 @@ impl World {
         let mut facts = HashMap::new();
         for (index, instance) in self.instances.iter().enumerate() {
             if self.exported_here && instance.has_port && instance.ready {
-                let (proximity, is_suspected) = (Proximity::SameCluster, instance.ejected);
-                let fact = Fact { proximity, instances: 1.0, is_reachable: true, is_suspected };
+                let is_suspected = instance.ejected;
+                let fact = Fact { proximity: Proximity::SameCluster, instances: 1.0, is_reachable: true, is_suspected };
                 facts.insert(instance_address(index), fact);
             }
         }
@@ -284,7 +284,8 @@ fn plans() {
         sidecars_are_right(world, &plan);
         let mut world = world.clone();
         world.offers.iter_mut().for_each(|offer| offer.sidecars = 0);
-        let (world, plan) = (&world, world.plan());
+        let world = &world;
+        let plan = world.plan();
         members_are_right(&plan, &world.facts());
         if world.instances.len() == 1 {
             orders_are_right(&plan);

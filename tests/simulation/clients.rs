@@ -188,7 +188,8 @@ impl Clients {
         }
         for number in 0..world.hosts.len() * CLIENTS_PER_HOST {
             let host = number % world.hosts.len();
-            let (door, events) = (world.hosts[host].door.clone(), world.setting.events.clone());
+            let door = world.hosts[host].door.clone();
+            let events = world.setting.events.clone();
             let chance = StdRng::seed_from_u64(world.chance.r#gen());
             let client = Client { number, host, last, door, chance, seen: clients.seen.clone(), events };
             let living = clients.stop.clone().run_until_cancelled_owned(Box::pin(client.live()));
@@ -201,7 +202,8 @@ impl Clients {
     pub(crate) fn send_newcomers(&mut self, world: &World, number: usize) {
         let Some(token) = self.tokens.get(number) else { return };
         for newcomer in [1, 2] {
-            let (setting, seen) = (world.setting.clone(), self.seen.clone());
+            let setting = world.setting.clone();
+            let seen = self.seen.clone();
             self.tasks.spawn(try_join(token.clone(), number, newcomer, setting, seen));
         }
     }

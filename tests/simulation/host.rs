@@ -126,7 +126,8 @@ impl Host {
             control: None,
             advertised: Vec::new(),
         };
-        let (dir, setting) = (tempfile::tempdir().expect("a directory"), setting.clone());
+        let dir = tempfile::tempdir().expect("a directory");
+        let setting = setting.clone();
         Self {
             machine,
             name,
@@ -191,7 +192,8 @@ impl Host {
     }
 
     fn clocks(&self) -> Clocks {
-        let (noon, skew) = (self.setting.noon, self.skew.clone());
+        let noon = self.setting.noon;
+        let skew = self.skew.clone();
         Clocks::new(move || {
             let skew = skew.load(Ordering::Relaxed);
             let shift = Duration::from_secs(skew.unsigned_abs());
@@ -209,7 +211,8 @@ impl Host {
         let identity = LiveIdentity::new();
         let (own_identity, _) = OwnIdentity::start(&member, identity.clone()).expect("usable");
         self.standing = own_identity.membership_status();
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let disk = match self.dies_after.take() {
             Some(syncs) => SimulatedDisk::dying(syncs),
             None if self.lies => SimulatedDisk::lying(),
@@ -267,11 +270,13 @@ impl Host {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> watch::Receiver<Arc<View>> {
-        let (peers, health) = (self.peers.subscribe(), self.health.subscribe());
+        let peers = self.peers.subscribe();
+        let health = self.health.subscribe();
         tasks.spawn(exports::sync(handle.clone(), node, catalog.clone(), peers.clone(), stop.clone()));
         let site =
             Site { federation: federation(), cluster: self.name.cluster.clone(), locality: self.name.locality.clone() };
-        let (registry, status) = (handle.registry(), handle.status());
+        let registry = handle.registry();
+        let status = handle.status();
         publish::start(
             ViewInputs {
                 site: site.into(),
@@ -368,8 +373,11 @@ async fn accept(mut incoming: mpsc::Receiver<Accepted>, identity: LiveIdentity, 
     let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::Optional, &[b"h2"]));
     let join_sni = federation().join_sni();
     while let Some(Accepted { stream, .. }) = incoming.recv().await {
-        let (acceptor, identity, join_sni) = (acceptor.clone(), identity.clone(), join_sni.clone());
-        let (gateways, joins) = (listeners.gateways.clone(), listeners.joins.clone());
+        let acceptor = acceptor.clone();
+        let identity = identity.clone();
+        let join_sni = join_sni.clone();
+        let gateways = listeners.gateways.clone();
+        let joins = listeners.joins.clone();
         tokio::spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
             let joining = stream.get_ref().1.server_name() == Some(join_sni.as_str());

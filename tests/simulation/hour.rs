@@ -134,11 +134,14 @@ pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
         clusters * exports,
         agreed_in.as_millis()
     ));
-    let (mut changes, mut faults, mut slowest) = (0, 0, Duration::ZERO);
+    let mut changes = 0;
+    let mut faults = 0;
+    let mut slowest = Duration::ZERO;
     while founded.elapsed() < lasts {
         tokio::time::sleep(CHANGE_EVERY).await;
         let cluster = world.chance.gen_range(0..clusters);
-        let (number, port) = (world.chance.gen_range(0..exports), world.chance.gen_range(1..u16::MAX));
+        let number = world.chance.gen_range(0..exports);
+        let port = world.chance.gen_range(1..u16::MAX);
         let catalog = world.hosts[cluster].catalog.as_ref().expect("it has one");
         catalog.send_modify(|catalog| {
             Arc::make_mut(catalog).services.insert(name(cluster, number), service(port));

@@ -33,7 +33,8 @@ async fn becomes_stale(world: &World, host: usize, is_stale: bool, within: Durat
 #[test]
 fn learners_get_fewer_heartbeats_than_voters_without_becoming_stale() {
     simulate(1, async |world| {
-        let (learner, mut heard) = (with_learner(world).await, [0; 4]);
+        let learner = with_learner(world).await;
+        let mut heard = [0; 4];
         for _ in 0..120 {
             assert!(!becomes_stale(world, learner, true, STEP).await);
             for (count, replica) in heard.iter_mut().zip(world.handle(0).replicas().replicas) {

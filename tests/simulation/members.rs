@@ -99,9 +99,10 @@ impl World {
 
     /// Rotates the root CA, and returns the retired root.
     async fn rotate(&self, host: usize) -> Root {
-        let (registry, next) =
-            (self.registry(host), RootAuthority::create(&federation(), clock::now()).expect("a root"));
-        let (root, keepers) = (next.digest(), registry.keepers(&BTreeSet::new()));
+        let registry = self.registry(host);
+        let next = RootAuthority::create(&federation(), clock::now()).expect("a root");
+        let root = next.digest();
+        let keepers = registry.keepers(&BTreeSet::new());
         let sealed = keepers.iter().map(|id| (*id, next.seal(*id, &registry.nodes()[id].sealing_key).expect("sealed")));
         let custody = Custody::Sealed { envelopes: Envelopes(sealed.collect()) };
         self.propose_with_retries(
@@ -131,8 +132,8 @@ impl World {
     /// Adds a gateway to the cluster of `host`, and removes it again.
     async fn add_and_remove(&mut self, host: usize) -> Host {
         let cluster = format!("c{host}");
-        let (mut sibling, token) =
-            (Host::new(KEEPERS + 2, &cluster, "gw-2", "r0", &self.setting), self.mint(host, &cluster, 1).await);
+        let mut sibling = Host::new(KEEPERS + 2, &cluster, "gw-2", "r0", &self.setting);
+        let token = self.mint(host, &cluster, 1).await;
         let node = sibling.join(&token, PATIENCE).await.expect("it joins").node;
         sibling.start().await;
         sleep(SETTLE_TIME).await;

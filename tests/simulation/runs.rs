@@ -36,8 +36,10 @@ fn in_order(events: &str) -> Vec<&str> {
 #[test]
 #[ignore = "needs a full run"]
 fn same_seed_produces_the_same_event_log() {
-    let (first, second) = (seeds::run(7, Trial::Right).1, seeds::run(7, Trial::Right).1);
-    let (first, second) = (in_order(&first), in_order(&second));
+    let first = seeds::run(7, Trial::Right).1;
+    let second = seeds::run(7, Trial::Right).1;
+    let first = in_order(&first);
+    let second = in_order(&second);
     let difference = first.iter().zip(&second).find(|(first, second)| first != second);
     assert_eq!((difference, first.len()), (None, second.len()));
 }

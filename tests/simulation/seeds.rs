@@ -62,7 +62,8 @@ pub(crate) fn complaint(judgement: &Judgement, recovery_max: Duration) -> Option
 
 /// Runs `seeds`, and returns a message for each one that failed.
 pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> {
-    let (next, failures) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
+    let next = AtomicU64::new(seeds.start);
+    let failures = Mutex::new(Vec::new());
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..workers {

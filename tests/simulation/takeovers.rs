@@ -63,11 +63,13 @@ impl Promise {
 impl World {
     /// Makes random writes at an administrator's host, and returns the outcomes that must survive a takeover.
     async fn make_random_writes(&mut self, host: usize) -> Vec<Promise> {
-        let (handle, own) = (self.handle(host), self.hosts[host].name.cluster.clone());
+        let handle = self.handle(host);
+        let own = self.hosts[host].name.cluster.clone();
         let write = async |command| handle.propose(command).await.expect("this side has a quorum");
         let mut promises = Vec::new();
         for _ in 0..8 {
-            let (number, last) = (self.chance.gen_range(0..6), self.hosts[CLUSTERS - 1].name.cluster.clone());
+            let number = self.chance.gen_range(0..6);
+            let last = self.hosts[CLUSTERS - 1].name.cluster.clone();
             let service = |namespace| format!("{namespace}/s{number}").parse::<ServiceName>().expect("valid");
             promises.push(match self.chance.gen_range(0..7) {
                 0 => {
@@ -101,7 +103,8 @@ impl World {
 
     /// Fences the last cluster at a host whose cluster is an administrator.
     async fn fence(&self, host: usize) -> Promise {
-        let (handle, cluster) = (self.handle(host), self.hosts[CLUSTERS - 1].name.cluster.clone());
+        let handle = self.handle(host);
+        let cluster = self.hosts[CLUSTERS - 1].name.cluster.clone();
         let registry = handle.registry().borrow().clone();
         let keys =
             registry.nodes().values().filter(|node| node.cluster == cluster).flat_map(NodeRecord::keys).collect();

@@ -103,7 +103,8 @@ impl World {
     pub(crate) async fn write_everywhere(&self, what: &str) -> Duration {
         let began = Instant::now();
         let writes = self.hosts.iter().map(|host| {
-            let (handle, cluster) = (host.handle().expect("it runs"), host.name.cluster.clone());
+            let handle = host.handle().expect("it runs");
+            let cluster = host.name.cluster.clone();
             let export = Export::default();
             let command = Command::SetExport { service: format!("ops/{what}").parse().expect("valid"), export };
             async move {

@@ -53,7 +53,8 @@ impl ApiServer {
 async fn serve(stream: TcpStream, state: Arc<State>) -> io::Result<()> {
     let mut stream = BufStream::new(stream);
     loop {
-        let (mut target, mut line) = (String::new(), String::new());
+        let mut target = String::new();
+        let mut line = String::new();
         loop {
             line.clear();
             if stream.read_line(&mut line).await? == 0 {

@@ -39,7 +39,8 @@ fn main() -> ExitCode {
 
 async fn kubernetes() -> io::Result<Report> {
     let isthmus = Path::new(isthmus_tests::harness::isthmus(env!("CARGO_BIN_EXE_isthmus")));
-    let (block, directory) = (Loopback::block(), tempfile::tempdir()?);
+    let block = Loopback::block();
+    let directory = tempfile::tempdir()?;
     let directory = directory.path();
     let apps = [block.address(20, 8_080), block.address(21, 8_080)];
     for app in apps {

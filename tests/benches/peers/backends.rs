@@ -43,7 +43,8 @@ pub(crate) async fn start_nginx(
     values: &[(&str, String)],
     addresses: &[SocketAddr],
 ) -> io::Result<Process> {
-    let (directory, file) = (stage.directory(), format!("{name}.conf"));
+    let directory = stage.directory();
+    let file = format!("{name}.conf");
     write(directory, &file, template, values)?;
     let prefix = directory.to_string_lossy().into_owned();
     let process = Spawn::new(name, nginx).args(["-p", &prefix, "-c", &file, "-e", "stderr"]).start(directory)?;
@@ -62,7 +63,8 @@ pub(crate) async fn nghttpd(stage: &Stage, programs: &Programs) -> io::Result<Pr
     fs::create_dir_all(file.parent().unwrap_or(&file))?;
     fs::write(&file, MESSAGE)?;
     let at = stage.at(hosts::SERVER, GRPC);
-    let (address, port) = (format!("--address={}", at.ip()), at.port().to_string());
+    let address = format!("--address={}", at.ip());
+    let port = at.port().to_string();
     let args = ["--no-tls", "-d", "files", "--trailer", "grpc-status: 0", &address, &port];
     let process = Spawn::new("nghttpd", programs.nghttpd.needed()?).args(args).start(stage.directory())?;
     listening(&process, at).await?;

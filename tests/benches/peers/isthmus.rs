@@ -176,7 +176,8 @@ impl Cluster {
     /// # Errors
     /// When they are not in time.
     pub(crate) async fn agreed(&self, exports: usize) -> io::Result<()> {
-        let (admin, end) = (self.directory.join("data/admin.sock"), Instant::now() + READY_WITHIN);
+        let admin = self.directory.join("data/admin.sock");
+        let end = Instant::now() + READY_WITHIN;
         loop {
             let status = http::get_unix(&admin, "/v1/status").await?;
             let status: Value = status.json().map_err(io::Error::other)?;

@@ -67,7 +67,8 @@ async fn peers() -> io::Result<Report> {
     let args = Args::read()?;
     let programs = Programs::find();
     println!("{programs}");
-    let (mut tables, mut report) = (Tables::default(), Report::default());
+    let mut tables = Tables::default();
+    let mut report = Report::default();
     for work in args.works {
         if let Some(why) = work.left_out(&programs) {
             println!("  {why}\n");

@@ -117,10 +117,12 @@ pub(crate) async fn envoy_tunnel(stage: &Stage, programs: &Programs) -> io::Resu
     let Some(program) = programs.envoy.found() else { return Ok(None) };
     let ports = [("ECHO_PORT", ECHO.to_string()), ("FLOOD_PORT", FLOOD.to_string())];
     let values = [("SERVER_TLS", envoy_server()), ("BACKEND_IP", stage.ip(hosts::SERVER).to_string())];
-    let (template, values) = (include_str!("config/envoy-tcp-server.yaml"), [&values[..], &ports].concat());
+    let template = include_str!("config/envoy-tcp-server.yaml");
+    let values = [&values[..], &ports].concat();
     let server = envoy(stage, program, hosts::ENVOY_SERVER, 1, template, &values).await?;
     listening(&server, stage.at(hosts::ENVOY_SERVER, PEER)).await?;
-    let (template, values) = (include_str!("config/envoy-tcp-client.yaml"), [&between(stage)[..], &ports].concat());
+    let template = include_str!("config/envoy-tcp-client.yaml");
+    let values = [&between(stage)[..], &ports].concat();
     let client = envoy(stage, program, hosts::ENVOY, 1, template, &values).await?;
     let at = stage.at(hosts::ENVOY, ECHO);
     listening(&client, at).await?;
@@ -152,7 +154,8 @@ async fn haproxy(
     template: &str,
     values: &[(&str, String)],
 ) -> io::Result<Peer> {
-    let (name, at) = (format!("haproxy-{host}"), stage.at(host, PEER));
+    let name = format!("haproxy-{host}");
+    let at = stage.at(host, PEER);
     let file = format!("{name}.cfg");
     write(stage.directory(), &file, template, &[&[("LISTEN", at.to_string())], values].concat())?;
     // Without -db it would go into the background.
@@ -174,7 +177,8 @@ pub(crate) async fn nginx_hop(stage: &Stage, programs: &Programs) -> io::Result<
 /// Knot DNS with a zone of these names.
 pub(crate) async fn knot(stage: &Stage, programs: &Programs, names: &[String]) -> io::Result<Option<Peer>> {
     let Some(program) = programs.knot.found() else { return Ok(None) };
-    let (at, directory) = (stage.at(hosts::KNOT, PEER), stage.directory().join("knot"));
+    let at = stage.at(hosts::KNOT, PEER);
+    let directory = stage.directory().join("knot");
     fs::create_dir_all(&directory)?;
     let zone = directory.join("zone");
     let records: String = names.iter().map(|name| format!("{name}. 5 A {}\n", stage.ip(hosts::PLAIN))).collect();

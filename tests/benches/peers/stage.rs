@@ -73,7 +73,8 @@ pub(crate) struct Stage {
 impl Stage {
     /// Takes addresses, and writes certificates for the others.
     pub(crate) fn new() -> io::Result<Self> {
-        let (block, directory) = (Loopback::block(), tempfile::tempdir()?);
+        let block = Loopback::block();
+        let directory = tempfile::tempdir()?;
         let trust = Trust::new(directory.path(), &tls_sni())?;
         Ok(Self { block, directory, trust })
     }

@@ -69,7 +69,8 @@ impl Etcd {
         let peers = peers.join(",");
         let mut servers = Vec::new();
         for (number, (client, peer)) in ports.iter().enumerate() {
-            let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("https://127.0.0.1:{peer}"));
+            let client = format!("http://127.0.0.1:{client}");
+            let peer = format!("https://127.0.0.1:{peer}");
             let name = format!("n{number}");
             let args = ["--name", &name, "--data-dir", &format!("{name}.etcd"), "--log-level", "error"];
             let own = ["--peer-auto-tls", "--initial-cluster", &peers, "--initial-cluster-state", "new"];

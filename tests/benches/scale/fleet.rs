@@ -35,7 +35,9 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
         let command = Command::SetExport { service: world::service(number), export: world::export(8080) };
         first.handle.propose(command).await.map_err(io::Error::other)?;
     }
-    let (mut places, mut gateways, mut joins) = (vec![place], vec![first], Vec::new());
+    let mut places = vec![place];
+    let mut gateways = vec![first];
+    let mut joins = Vec::new();
     for number in 1..count {
         let (place, listener) = Place::new(&format!("cluster-{number}")).await;
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;

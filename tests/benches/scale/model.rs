@@ -55,7 +55,9 @@ fn of_size(report: &mut Report, size: usize) -> io::Result<()> {
     whole(report, &label, &registry, size)?;
     let mut gateway = Gateway::new(world::sources(registry.clone(), size));
     for (kind, change) in [("change", Change::Port), ("new", Change::New), ("withdrawal", Change::Withdrawal)] {
-        let (mut applied, mut built, mut both) = (Vec::new(), Vec::new(), Vec::new());
+        let mut applied = Vec::new();
+        let mut built = Vec::new();
+        let mut both = Vec::new();
         for number in 0..CHANGES {
             let (apply, build) = gateway.agree(change.command(number, size));
             applied.push(apply);
@@ -117,7 +119,8 @@ impl Change {
     /// Returns the number of the proposing cluster and its command. Each cluster withdraws the exports that it added
     /// before.
     fn command(self, number: usize, size: usize) -> (usize, Command) {
-        let (old, new) = (number * 7 % size, size + number);
+        let old = number * 7 % size;
+        let new = size + number;
         match self {
             Self::Port => (old % CLUSTERS, set(old, 9_000 + (number / size) as u16 * 2)),
             Self::New => (new % CLUSTERS, set(new, 8_080)),
@@ -141,7 +144,8 @@ struct Gateway {
 impl Gateway {
     fn new(sources: ViewSources) -> Self {
         let builder = Builder::new(sources.clone());
-        let (registry, view) = (sources.registry.clone(), builder.view().clone());
+        let registry = sources.registry.clone();
+        let view = builder.view().clone();
         Self { registry: watch::Sender::new(registry), view: watch::Sender::new(view), sources, builder }
     }
 

@@ -73,16 +73,20 @@ pub(crate) fn registry(exports: usize) -> Registry {
     let mut registry = Registry::default();
     let mut apply = |origin, command| registry.apply(&entry(origin, command)).expect("a legal command");
     apply(0, fixture::found("acme.mesh".parse().expect("valid"), introduction(0)));
-    let (id, secret_hash, root) = (TokenId::from_random([1; 8]), Digest([7; 32]), Digest([ROOT; 32]));
+    let id = TokenId::from_random([1; 8]);
+    let secret_hash = Digest([7; 32]);
+    let root = Digest([ROOT; 32]);
     let grant = Grant::Join(Invitation { uses: CLUSTERS as u32, ..Invitation::default() });
-    let (expires_at, gateway) = (UnixMillis(u64::MAX), "gw-1".parse().expect("valid"));
+    let expires_at = UnixMillis(u64::MAX);
+    let gateway = "gw-1".parse().expect("valid");
     apply(0, Command::MintToken { id: id.clone(), secret_hash, grant, expires_at, gateway, root });
     for number in 1..CLUSTERS {
         let newcomer = introduction(number);
         let authority_key = newcomer.requests.authority_key;
         apply(0, Command::RedeemToken { id: id.clone(), secret_hash, newcomer, from: None });
         let mut certificates = fixture::certificates(ROOT);
-        (certificates.gateway, certificates.intermediate) = (Blob(vec![3; 700]), Blob(vec![4; 700]));
+        certificates.gateway = Blob(vec![3; 700]);
+        certificates.intermediate = Blob(vec![4; 700]);
         apply(0, Command::Issue { node: number as NodeId + 1, authority_key, certificates });
     }
     for number in 0..exports {
@@ -99,12 +103,14 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
     for number in 0..exports {
         let owner = number % CLUSTERS;
         if owner == 0 {
-            let (ports, endpoints) = (export(8080).ports, endpoints(number));
+            let ports = export(8080).ports;
+            let endpoints = endpoints(number);
             let local = LocalService { ports, endpoints, exported: true, ..LocalService::default() };
             catalog.services.insert(service(number), local);
         } else {
             let heard = peers.entry(owner as NodeId + 1).or_default();
-            (heard.reach, heard.heard_at) = (Reach::Up, Some(UnixMillis(1)));
+            heard.reach = Reach::Up;
+            heard.heard_at = Some(UnixMillis(1));
             heard.services.insert(service(number), Capacity { ready: 2, total: 2 });
         }
     }

@@ -61,7 +61,8 @@ struct Seen {
 
 impl Seen {
     async fn round(&mut self, writers: &Arc<Vec<Writer>>, clients: usize) -> io::Result<()> {
-        let (begun, first) = (Instant::now(), self.next);
+        let begun = Instant::now();
+        let first = self.next;
         let mut under_way = JoinSet::new();
         for client in 0..clients {
             let writers = writers.clone();
@@ -75,10 +76,12 @@ impl Seen {
                 Ok::<_, String>(took)
             });
         }
-        let (mut count, mut longest) = (0, 0);
+        let mut count = 0;
+        let mut longest = 0;
         while let Some(took) = under_way.join_next().await {
             let took = took?.map_err(io::Error::other)?;
-            (count, longest) = (count + took.len(), longest.max(took.len()));
+            count += took.len();
+            longest = longest.max(took.len());
             self.took.extend(took);
         }
         self.next += longest;
@@ -108,7 +111,8 @@ pub(crate) async fn measure(report: &mut Report) -> io::Result<()> {
     };
     let others = theirs.as_ref().map(|etcd| Arc::new(etcd.clients.iter().cloned().map(Writer::Etcd).collect()));
     for clients in CLIENTS {
-        let (mut own, mut other) = (Seen::default(), Seen::default());
+        let mut own = Seen::default();
+        let mut other = Seen::default();
         for _ in 0..ROUNDS {
             own.round(&ours, clients).await?;
             if let Some(others) = &others {
@@ -144,7 +148,8 @@ async fn three() -> io::Result<(Vec<Place>, Vec<Gateway>)> {
     let member = member::found_federation(&place.name, &place.data()).map_err(io::Error::other)?;
     let first = Gateway::run_at(Timing::default(), member, listener).await;
     first.sees("the founding", |registry| registry.federation().is_some()).await;
-    let (mut places, mut gateways) = (vec![place], vec![first]);
+    let mut places = vec![place];
+    let mut gateways = vec![first];
     for cluster in ["us-west", "eu-central"] {
         let (place, listener) = Place::new(cluster).await;
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;

@@ -38,7 +38,8 @@ pub(crate) fn run(ip: &str, name: &str) -> ExitCode {
 
 async fn serve(ip: &str, name: &str) -> io::Result<()> {
     let ip: IpAddr = ip.parse().map_err(io::Error::other)?;
-    let (http, http2) = (TcpListener::bind((ip, HTTP)).await?, TcpListener::bind((ip, HTTP2)).await?);
+    let http = TcpListener::bind((ip, HTTP)).await?;
+    let http2 = TcpListener::bind((ip, HTTP2)).await?;
     let lines = TcpListener::bind((ip, TCP)).await?;
     loop {
         // Connection errors are ignored here, because the client judges them.

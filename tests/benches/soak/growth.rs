@@ -47,7 +47,8 @@ impl Growth {
         while stop.run_until_cancelled(turn.tick()).await.is_some() {
             let at = self.began.elapsed();
             for process in &mut self.processes {
-                let (resident, anonymous) = (resident(process.pid), anonymous(process.pid));
+                let resident = resident(process.pid);
+                let anonymous = anonymous(process.pid);
                 process.samples.push(Sample { at, resident, anonymous, descriptors: process.descriptors() });
             }
         }
@@ -77,8 +78,8 @@ impl Watched {
 /// Returns the slope of the least-squares line through the points.
 fn slope(points: &[(f64, f64)]) -> f64 {
     let count = points.len() as f64;
-    let (mean_x, mean_y) =
-        (points.iter().map(|p| p.0).sum::<f64>() / count, points.iter().map(|p| p.1).sum::<f64>() / count);
+    let mean_x = points.iter().map(|p| p.0).sum::<f64>() / count;
+    let mean_y = points.iter().map(|p| p.1).sum::<f64>() / count;
     let covariance: f64 = points.iter().map(|(x, y)| (x - mean_x) * (y - mean_y)).sum();
     let variance: f64 = points.iter().map(|(x, _)| (x - mean_x).powi(2)).sum();
     covariance / variance

@@ -148,7 +148,8 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn start(places: Places) -> Self {
-        let (records, stop) = (Records::default(), CancellationToken::new());
+        let records = Records::default();
+        let stop = CancellationToken::new();
         let connections = [(); 2].map(|()| requests::SharedConnection::default());
         let mut clients = JoinSet::new();
         for (kind, count, pause) in Kind::ALL {

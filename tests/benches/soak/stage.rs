@@ -47,7 +47,8 @@ impl Stage {
         }
         let mut instances = Vec::new();
         for (service, at, number) in INSTANCES {
-            let (cluster, name) = (&clusters[at], name(service, number));
+            let cluster = &clusters[at];
+            let name = name(service, number);
             let ip = cluster.host(number);
             let sidecar = sidecar(cluster, &name, ip, "").await;
             instances.push(Instance { service, cluster: at, number, app: application(cluster, &name, ip)?, sidecar });
@@ -133,7 +134,8 @@ impl Instance {
     }
 
     fn slice(&self, ip: Ipv4Addr) -> String {
-        let (name, service) = (self.name(), self.service);
+        let name = self.name();
+        let service = self.service;
         format!(
             "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata:\n  name: {name}\n  namespace: shop\n  \
              labels: {{kubernetes.io/service-name: {service}}}\n  annotations:\n    \

@@ -37,7 +37,8 @@ pub(crate) fn on_requests(report: &mut Report, done: &BTreeMap<Kind, Vec<Done>>,
     for (kind, done) in done {
         let took: Samples = done.iter().filter(|done| done.failed.is_none()).map(|done| done.took).collect();
         let failed = done.iter().filter(|done| done.failed.is_some()).count();
-        let (p50, p99) = (Quantity::Time(took.percentile(50)), Quantity::Time(took.percentile(99)));
+        let p50 = Quantity::Time(took.percentile(50));
+        let p99 = Quantity::Time(took.percentile(99));
         println!("  {:<38} {:>9} {failed:>7} {:>10} {:>10}", kind.name(), done.len(), p50.to_string(), p99.to_string());
         for done in done {
             let Some(failure) = &done.failed else { continue };
@@ -94,10 +95,12 @@ pub(crate) fn on_growth(report: &mut Report, growth: &Growth, long: bool) {
 /// Checks that the load has left no connections or file descriptors open.
 pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth) {
     let began = Instant::now();
-    let (mut more, mut open) = (largest_excess(growth), connections(stage).await);
+    let mut more = largest_excess(growth);
+    let mut open = connections(stage).await;
     while began.elapsed() < REST_WITHIN && (more.1 > DESCRIPTORS_MORE || open > 0) {
         sleep(LOOK_EVERY).await;
-        (more, open) = (largest_excess(growth), connections(stage).await);
+        more = largest_excess(growth);
+        open = connections(stage).await;
     }
     let what = format!("descriptors more than before the load, at most ({})", more.0);
     report.at_most(what, Quantity::Count(more.1), Quantity::Count(DESCRIPTORS_MORE));

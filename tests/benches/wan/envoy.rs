@@ -28,7 +28,8 @@ pub(crate) struct Envoys {
 
 impl Envoys {
     pub(crate) async fn start(program: &Path, pair: &Pair) -> io::Result<Self> {
-        let (directory, mut processes) = (tempfile::tempdir()?, Vec::new());
+        let directory = tempfile::tempdir()?;
+        let mut processes = Vec::new();
         Trust::new(directory.path(), "server")?;
         for ((host, templates), port) in PAIRS.into_iter().zip([Pair::HTTP, Pair::TCP]) {
             for (site, template) in (0..).zip(templates) {
@@ -45,7 +46,8 @@ impl Envoys {
                     ("ECHO_PORT", Pair::HTTP.to_string()),
                     ("FLOOD_PORT", Pair::TCP.to_string()),
                 ];
-                let (name, file) = (format!("envoy-{host}-{site}"), format!("envoy-{host}-{site}.yaml"));
+                let name = format!("envoy-{host}-{site}");
+                let file = format!("envoy-{host}-{site}.yaml");
                 write(directory.path(), &file, template, &values)?;
                 let spawn = Spawn::new(&name, Path::new("ip")).args(["netns", "exec", pair.wan.namespace(site)]);
                 let args = ["-c", &file, "--concurrency", "1", "--disable-hot-restart", "--log-level", "warning"];

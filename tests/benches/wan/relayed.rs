@@ -17,7 +17,8 @@ const LINES: [Conditions; 2] = [Conditions::millis(30).mbit(300), Conditions::mi
 pub(crate) async fn measure(mut pair: Pair) -> io::Result<Report> {
     pair.wan.line(0).set(LINES[0]);
     pair.start(LINES[1], 1).await?;
-    let (mut report, mut direct_p50) = (Report::default(), Duration::ZERO);
+    let mut report = Report::default();
+    let mut direct_p50 = Duration::ZERO;
     println!("| way | download | p50 of small requests |\n| --- | ---: | ---: |");
     for (name, way) in [("direct", Way::Direct), ("sidecars", Way::Sidecars), ("gateways", Way::Gateways)] {
         let route = pair.route(way, 0, Pair::HTTP).await;

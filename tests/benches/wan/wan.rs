@@ -130,7 +130,8 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
 type Measured = (f64, Duration);
 
 async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Measured> {
-    let (application, host) = (pair.application.clone(), route.host.clone());
+    let application = pair.application.clone();
+    let host = route.host.clone();
     let measuring = move || {
         let (transfer, streams) = match row.load {
             Load::Downloads(streams) => (Transfer::Download, streams),
@@ -164,7 +165,8 @@ fn report_row(report: &mut Report, row: &Row, measured: &[Measured]) {
     }
     let (direct_mbit, direct_p50) = measured[0];
     for (way, (mbit, p50)) in ["sidecars", "gateways"].into_iter().zip(&measured[1..]) {
-        let (name, times) = (row.name, Quantity::Times);
+        let name = row.name;
+        let times = Quantity::Times;
         report.at_least(format!("{name}: {way}"), times(mbit / direct_mbit), times(row.throughput_min));
         if let Some(most) = row.p50_max {
             report.at_most(format!("{name}: {way}, p50"), times(p50.div_duration_f64(direct_p50)), times(most));

@@ -130,21 +130,20 @@ struct Run {
 
 impl Scenario {
     pub(super) fn new(sides: [Side; 3]) -> Self {
-        let (far_rate, atypical, is_tcp, fails_over, settings, policy, evacuated) = Default::default();
         Self {
             sides,
             fault_secs: 1_000,
             measured: 10..30,
             callers: 1,
             rate: 40,
-            far_rate,
-            atypical,
-            is_tcp,
+            far_rate: Default::default(),
+            atypical: Default::default(),
+            is_tcp: Default::default(),
             is_local: false,
-            fails_over,
-            settings,
-            policy,
-            evacuated,
+            fails_over: Default::default(),
+            settings: Default::default(),
+            policy: Default::default(),
+            evacuated: Default::default(),
         }
     }
 
@@ -163,7 +162,8 @@ impl Scenario {
             "ports": [{"port": PORT, "protocol": if self.is_tcp { "tcp" } else { "http" }}],
             "settings": self.settings[usize::from(cluster)],
         });
-        let (mut catalog, name) = (LocalCatalog::default(), || SERVICE.parse().expect("valid"));
+        let mut catalog = LocalCatalog::default();
+        let name = || SERVICE.parse().expect("valid");
         if !machines.is_empty() {
             catalog.services.insert(name(), serde_json::from_value(service).expect("a service"));
         }
@@ -172,13 +172,13 @@ impl Scenario {
     }
 
     pub(super) async fn run(self, network: Network) -> Results {
-        let (federation, fault_at) =
-            (Federation::new(network.clone()), Instant::now() + STARTUP_TIME + WARM_UP[usize::from(self.callers > 1)]);
+        let federation = Federation::new(network.clone());
+        let fault_at = Instant::now() + STARTUP_TIME + WARM_UP[usize::from(self.callers > 1)];
         let run = Arc::new(Run { scenario: self.clone(), network: network.clone(), fault_at, calls: Mutex::default() });
         let mut doomed = Vec::new();
         for (cluster, side) in (0..).zip(self.sides) {
-            let (machines, is_meshed): (Vec<_>, _) =
-                ((0..side.instances).map(|n| Host(cluster, 21 + n)).collect(), network.random_below(2) == 0);
+            let machines: Vec<_> = (0..side.instances).map(|n| Host(cluster, 21 + n)).collect();
+            let is_meshed = network.random_below(2) == 0;
             federation.catalogs[usize::from(cluster)]
                 .send_replace(Arc::new(self.catalog(cluster, &machines, is_meshed)));
             for (number, host) in (0..).zip(machines) {
@@ -218,7 +218,8 @@ impl Run {
     }
 
     fn results(&self, ejections: u64) -> Results {
-        let (calls, measured) = (self.calls.lock(), &self.scenario.measured);
+        let calls = self.calls.lock();
+        let measured = &self.scenario.measured;
         let percent = |seconds: &Range<u64>, holds: &dyn Fn(&Call) -> Option<bool>| {
             let within =
                 calls.iter().filter(|call| (self.after(seconds.start)..self.after(seconds.end)).contains(&call.began));
@@ -228,7 +229,8 @@ impl Run {
         let far =
             |seconds: &Range<u64>| percent(seconds, &|call| (call.from == 0).then_some(call.arrived_in > Some(0)));
         let is_good_at_home = |call: &Call| {
-            let (side, draw) = (self.scenario.sides[usize::from(call.from)], call.draws[usize::from(call.from)]);
+            let side = self.scenario.sides[usize::from(call.from)];
+            let draw = call.draws[usize::from(call.from)];
             Some(draw >= side.percent && Duration::from_millis(side.latency_ms) < GOOD_LATENCY_MAX)
         };
         let periods = measured.clone().step_by(2).map(|from| far(&(from..from + 2)));
@@ -244,7 +246,8 @@ impl Run {
     }
 
     async fn serve(self: Arc<Self>, host: Host, side: Side) {
-        let (mut accepted, slots) = (self.network.listen(host.at(PORT)), Arc::new(Semaphore::new(side.slots)));
+        let mut accepted = self.network.listen(host.at(PORT));
+        let slots = Arc::new(Semaphore::new(side.slots));
         while let Some(stream) = accepted.recv().await {
             if side.fault == Fault::Close && Instant::now() >= self.fault_at {
                 continue;
@@ -312,7 +315,8 @@ impl Run {
                 .atypical
                 .filter(|(_, percent)| self.network.random_below(100) < *percent)
                 .map(|(atypical, _)| atypical);
-            let (run, number) = (self.clone(), self.calls.lock().len());
+            let run = self.clone();
+            let number = self.calls.lock().len();
             let draws = [100; 3].map(|bound| self.network.random_below(bound));
             self.calls.lock().push(Call { began, from: host.0, atypical, draws, arrived_in: None, is_good: false });
             tokio::spawn(async move {

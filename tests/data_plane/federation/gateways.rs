@@ -109,7 +109,8 @@ impl Line {
         let hello = Preface::new(&mut client, Duration::from_secs(5)).client_hello().await.map_err(io::Error::other)?;
         let mut upstream = TcpStream::connect(workload).await?;
         upstream.write_all(&hello.bytes).await?;
-        let ((from_client, to_client), (from_upstream, to_upstream)) = (client.into_split(), upstream.into_split());
+        let (from_client, to_client) = client.into_split();
+        let (from_upstream, to_upstream) = upstream.into_split();
         let there = self.clone().carry(from_client, to_upstream);
         tokio::try_join!(there, self.carry(from_upstream, to_client)).map(drop)
     }

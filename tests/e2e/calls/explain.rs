@@ -38,7 +38,8 @@ async fn explain_names_the_failing_step_and_its_remedy() {
     let mut reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
-    let (from, to) = ("shop/productpage", format!("shop/reviews:{HTTP}"));
+    let from = "shop/productpage";
+    let to = format!("shop/reviews:{HTTP}");
     let works = async || (explain(&east, from, &to).await["works"] == true).then_some(());
     wait_for("a whole way", works).await;
 

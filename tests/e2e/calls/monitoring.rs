@@ -23,7 +23,8 @@ fn every_alert_fires_when_it_should() {
     let tests = Path::new(FILES).join("prometheus/tests.yaml");
     let output = Command::new(promtool).args(["test", "rules"]).arg(&tests).output().expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let (rules, tests) = (Path::new(FILES).join("prometheus/rules.yaml"), fs::read_to_string(tests).expect("there"));
+    let rules = Path::new(FILES).join("prometheus/rules.yaml");
+    let tests = fs::read_to_string(tests).expect("there");
     let rules = fs::read_to_string(rules).expect("there");
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     assert!(alerts.clone().count() > 10);

@@ -185,7 +185,8 @@ async fn client_initiated_trace_has_spans_from_both_clusters() {
         let _reviews = Workload::exported(&west, "reviews", 20).await;
         let client = Client::run(&east, "productpage", 30).await;
         answers_from(client.outbound(), "reviews", "us-west").await;
-        let (parent, url) = ("b7ad6b7169203331", format!("http://{}:{HTTP}/traced?secret", host("reviews")));
+        let parent = "b7ad6b7169203331";
+        let url = format!("http://{}:{HTTP}/traced?secret", host("reviews"));
         let spans = |trace: &str| -> Vec<Value> {
             let lines = collecting.stdout();
             let spans = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -208,7 +209,8 @@ async fn client_initiated_trace_has_spans_from_both_clusters() {
             })
             .await;
             let of = |service: &str| found.iter().find(|span| span["service"] == service).expect("there");
-            let (caller, callee) = (of("productpage.shop"), of("reviews.shop"));
+            let caller = of("productpage.shop");
+            let callee = of("reviews.shop");
             assert_eq!(
                 (&caller["parent"], &caller["kind"], &caller["cluster"]),
                 (&parent.into(), &3.into(), &"us-east".into())
@@ -223,7 +225,8 @@ async fn client_initiated_trace_has_spans_from_both_clusters() {
                 "{callee}"
             );
             // Kiali finds spans by these.
-            let (name, resource) = (format!("reviews.shop.svc.cluster.local:{HTTP}/*"), &callee["resource"]);
+            let name = format!("reviews.shop.svc.cluster.local:{HTTP}/*");
+            let resource = &callee["resource"];
             assert!(caller["name"] == name && callee["name"] == name && resource["hostname"].is_string(), "{found:?}");
             assert!(resource["istio.cluster_id"] == "us-west" && resource["istio.canonical_service"] == "reviews");
             assert!(caller["took_ns"].as_u64() >= callee["took_ns"].as_u64() && !callee.to_string().contains("secret"));

@@ -34,7 +34,8 @@ async fn tap_and_log_commands_show_requests_for_a_limited_time() {
         output = watching => output,
         () = calling => unreachable!("it goes on"),
     };
-    let (shown, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let shown = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let lines: Vec<Value> = shown.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert!(!lines.is_empty() && lines.iter().all(|line| line["path"] == "/seen"), "{shown}{stderr}");
     assert!(lines[0]["source_workload"] == "productpage" && lines[0]["header.x-request-id"] == "7", "{}", lines[0]);

@@ -44,7 +44,8 @@ fn application(cluster: &Cluster, number: u8) -> Process {
 async fn an_application_may_speak_tls_itself() {
     let certified = rcgen::generate_simple_self_signed(["app.shop.localhost".to_owned()]).expect("a certificate");
     let authority = pem("CERTIFICATE", certified.cert.der());
-    let (mut east, mut west) = (Cluster::new("us-east", "found: true"), Cluster::new("us-west", ""));
+    let mut east = Cluster::new("us-east", "found: true");
+    let mut west = Cluster::new("us-west", "");
     for cluster in [&east, &west] {
         fs::write(cluster.path("app.crt"), &authority).expect("written");
         fs::write(cluster.path("app.key"), pem("PRIVATE KEY", &certified.signing_key.serialize_der()))

@@ -112,7 +112,8 @@ async fn a_plugin_that_fails_harms_no_other_request() {
         let is_over = Arc::new(AtomicBool::new(false));
         let served = Arc::new(AtomicU32::new(0));
         let others = tokio::spawn({
-            let (is_over, served) = (is_over.clone(), served.clone());
+            let is_over = is_over.clone();
+            let served = served.clone();
             async move {
                 while !is_over.load(Ordering::Relaxed) {
                     let answer = get(to, ("x-harm", "none")).await;

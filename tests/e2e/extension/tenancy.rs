@@ -93,7 +93,8 @@ async fn plugin_cannot_forge_content_length_or_log_lines() {
     let plugins = compiled();
     let shop = open(plugins).await;
     shop.plug("tested", "hostile", "").await;
-    let (authority, body) = (format!("{}:{HTTP}", host("echo")), "x".repeat(500_000));
+    let authority = format!("{}:{HTTP}", host("echo"));
+    let body = "x".repeat(500_000);
     let request = format!(
         "POST http://{authority}/a HTTP/1.1\r\nHost: {authority}\r\nx-harm: shorten\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
@@ -111,9 +112,11 @@ async fn plugin_cannot_forge_content_length_or_log_lines() {
 async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
     let plugins = compiled();
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
-    let (east, ingress) = (&clusters[0], clusters[0].at(8080));
+    let east = &clusters[0];
+    let ingress = clusters[0].at(8080);
     let config = fs::read_to_string(east.path("gateway.yaml")).expect("written");
-    let (https, plugins) = (east.at(8443), plugins.display());
+    let https = east.at(8443);
+    let plugins = plugins.display();
     let config = format!(
         "{config}ingress: {{gateway: public, http: '{ingress}', https: '{https}', certificates: tls}}\nplugins: {plugins}\n"
     );

@@ -79,7 +79,9 @@ impl Way {
         let responses = ended.stderr.lines().map(|line| {
             let mut words = line.split(' ');
             let mut word = || words.next().expect("three words a response");
-            let (status, version, opened) = (word(), word(), word());
+            let status = word();
+            let version = word();
+            let opened = word();
             (status.parse().expect("a status"), version.to_owned(), opened.parse().expect("a number"))
         });
         let responses = responses.collect();
@@ -122,7 +124,8 @@ async fn the_mesh_is_transparent_to_curl_and_nginx() {
 
 /// Returns each path to the server with each protocol that a client may use on it.
 fn ways(curl: &Path, pair: &Pair) -> Vec<Way> {
-    let (sidecar, egress) = (pair.sidecar().to_string(), pair.egress().to_string());
+    let sidecar = pair.sidecar().to_string();
+    let egress = pair.egress().to_string();
     let resolve = format!("{}:{HTTP}:{}", host(WEB), pair.vip);
     let resolve2 = format!("{}:{HTTP2}:{}", host(WEB), pair.vip);
     vec![
@@ -166,7 +169,8 @@ async fn reads(way: &Way) {
 }
 
 async fn conditions_and_ranges(way: &Way) {
-    let (page, big) = (format!("/{PAGE}"), format!("/{BIG}"));
+    let page = format!("/{PAGE}");
+    let big = format!("/{BIG}");
     let etag = way.file("etag");
     way.fetch(&["--etag-save", &etag], &[&page]).await;
     let unchanged = way.fetch(&["--etag-compare", &etag], &[&page]).await;
@@ -189,7 +193,8 @@ async fn conditions_and_ranges(way: &Way) {
 }
 
 async fn writes(way: &Way) {
-    let (file, sent) = (way.file("sent"), &LARGE[..3 << 20]);
+    let file = way.file("sent");
+    let sent = &LARGE[..3 << 20];
     fs::write(&file, sent).expect("written");
     let chunked = ["-H", "Transfer-Encoding: chunked"];
     // Without a 100 response curl waits for a minute, which exceeds the test's deadline.

@@ -58,7 +58,8 @@ async fn one_stream(nghttp: &Path, at: SocketAddr, upload: &str) {
 /// Checks that no request fails when concurrency exceeds the stream limits of the server and of a connection to the
 /// proxy.
 async fn many_streams(h2load: &Path, at: SocketAddr, upload: &str) {
-    let (small, echo) = (url(SERVICE, PORT, &format!("/{PAGE}")), url(SERVICE, PORT, "/echo"));
+    let small = url(SERVICE, PORT, &format!("/{PAGE}"));
+    let echo = url(SERVICE, PORT, "/echo");
     for (requests, args) in [
         (3000, &["-c", "4", "-m", "300", &small][..]),
         (1000, &["-c", "50", "--h1", &small]),
@@ -69,7 +70,8 @@ async fn many_streams(h2load: &Path, at: SocketAddr, upload: &str) {
 }
 
 async fn all_succeed(h2load: &Path, at: SocketAddr, requests: u32, args: &[&str]) {
-    let (to, number) = (format!("--connect-to={at}"), format!("-n{requests}"));
+    let to = format!("--connect-to={at}");
+    let number = format!("-n{requests}");
     let printed = run(h2load, [to.as_str(), &number].into_iter().chain(args.iter().copied()), &[]).await.output();
     let succeeded = format!("{requests} succeeded, 0 failed, 0 errored, 0 timeout");
     let found = format!("status codes: {requests} 2xx");
@@ -85,7 +87,8 @@ async fn no_request_fails_when_server_closes_connections_every_20_requests() {
     let pair = Pair::run(nginx::WEB, &nginx::PORTS, start).await;
     let upload = pair.west.path("nginx/www").join(nginx::PAGE).to_str().expect("text").to_owned();
     for port in [nginx::HTTP, nginx::HTTP2] {
-        let (page, file) = (url(nginx::WEB, port, &format!("/{}", nginx::PAGE)), url(nginx::WEB, port, "/files/put"));
+        let page = url(nginx::WEB, port, &format!("/{}", nginx::PAGE));
+        let file = url(nginx::WEB, port, "/files/put");
         for at in [pair.sidecar(), (pair.vip, port).into()] {
             all_succeed(&h2load, at, 2000, &["-c", "2", "-m", "20", &page]).await;
             all_succeed(&h2load, at, 2000, &["-c", "20", "--h1", &page]).await;

@@ -25,13 +25,16 @@ async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
     }
 
     // `SimpleRequest { response_size: 3 }`, and `SimpleResponse { payload: { body: [0; 3] } }`.
-    let (request, response) = (b"\0\0\0\0\x02\x10\x03", b"\0\0\0\0\x07\x0a\x05\x12\x03\0\0\0");
-    let (file, proxy) = (pair.east.path("request"), pair.sidecar().to_string());
+    let request = b"\0\0\0\0\x02\x10\x03";
+    let response = b"\0\0\0\0\x07\x0a\x05\x12\x03\0\0\0";
+    let file = pair.east.path("request");
+    let proxy = pair.sidecar().to_string();
     for kind in ["application/grpc-web+proto", "application/grpc-web-text"] {
         let is_text = kind.ends_with("text");
         fs::write(&file, if is_text { BASE64.encode(request).into_bytes() } else { request.to_vec() })
             .expect("written");
-        let (kind, data) = (format!("Content-Type: {kind}"), format!("@{}", file.display()));
+        let kind = format!("Content-Type: {kind}");
+        let data = format!("@{}", file.display());
         let url = url("interop", 8080, "/grpc.testing.TestService/UnaryCall");
         let ended = run(&curl_program, ["-sS", "-x", &proxy, "-H", &kind, "--data-binary", &data, &url], &[]).await;
         let body = if is_text { BASE64.decode(&ended.stdout).unwrap_or_default() } else { ended.stdout.clone() };
@@ -53,7 +56,8 @@ async fn header_case_is_preserved_and_http1_server_works_on_a_port_named_http2()
     let fields: Vec<String> = (0..80).map(|number| format!("-HX-Field-{number}: a")).collect();
     let fields: Vec<&str> = fields.iter().map(String::as_str).collect();
     for (proxy, port) in [(pair.sidecar(), 9080), (pair.egress(), 9080), (pair.sidecar(), 8080)] {
-        let (proxy, url) = (proxy.to_string(), url("soap", port, "/"));
+        let proxy = proxy.to_string();
+        let url = url("soap", port, "/");
         let args =
             [&["-x", &proxy, "-H", "SOAPAction: add", "-H", "x-lower: a", "-d", "a", &url], &fields[..]].concat();
         let expected = ["\nSOAPAction: add", "\nx-lower: a", "\nX-Field-79: a", "\nSOAPFault-Code: none"];
@@ -72,9 +76,10 @@ async fn tls_passes_a_port_named_http_and_hides_no_request() {
         app(keys.path(), "secure", (address, 8443).into(), &["tls"])
     })
     .await;
-    let (url, authority) =
-        (format!("https://{}:8443/", host("secure")), keys.path().join("app.crt").display().to_string());
-    let (proxy, direct) = (pair.sidecar().to_string(), format!("{}:8443:{}", host("secure"), pair.vip));
+    let url = format!("https://{}:8443/", host("secure"));
+    let authority = keys.path().join("app.crt").display().to_string();
+    let proxy = pair.sidecar().to_string();
+    let direct = format!("{}:8443:{}", host("secure"), pair.vip);
     for way in [&["-x", &proxy][..], &["-x", "", "--resolve", &direct]] {
         until("TLS", &["secure over TLS"], async || curl(&[way, &["--cacert", &authority, &url]].concat()).await).await;
     }

@@ -92,7 +92,8 @@ async fn rules_for_external_hosts_apply_whatever_the_outbound_policy() {
     certify_app(east.directory(), "DNS:api.example.com").await;
     east.start(None);
     east.process().wait_for_output("founded the federation").await;
-    let (echo, client) = (east.host(20), east.host(30));
+    let echo = east.host(20);
+    let client = east.host(30);
     east.write("echo.yaml", &manifests("echo", &[echo], Mesh::None, Offer::Exported));
     let http2 = Spawn::new("http2", Path::new("ip")).args(["netns", "exec", netns.name(), "nghttpd", "--no-tls"]);
     let _servers = [

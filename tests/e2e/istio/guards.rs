@@ -40,7 +40,8 @@ impl Shop {
 async fn client_address_from_remote_gateway_is_used_only_for_trusted_clusters() {
     for (settings, [allowed, not_denied]) in [("", [" 403 "; 2]), ("trusted_clusters: [us-west]", [" 200 "; 2])] {
         let shop = Shop::open(settings).await;
-        let (proxy, url) = (shop.west.at(port::EGRESS).to_string(), format!("http://{}:{HTTP}/", host("echo")));
+        let proxy = shop.west.at(port::EGRESS).to_string();
+        let url = format!("http://{}:{HTTP}/", host("echo"));
         for (action, network, expected) in [("ALLOW", "127.0.0.0/8", allowed), ("DENY", "192.0.2.0/24", not_denied)] {
             let rules =
                 format!("{ECHO}, action: {action}, rules: [{{from: [{{source: {{remoteIpBlocks: [{network}]}}}}]}}]");
@@ -84,7 +85,8 @@ async fn service_policies_apply_per_port_and_waypoint_policies_apply_in_addition
     let shop = Shop::open("").await;
     let _admin = app(shop.east.directory(), "admin", (shop.echo, 9081).into(), &[]);
     shop.east.write("admin.yaml", &shop.service_on_echo("admin", "http", 9081));
-    let (proxy, url) = (shop.near.outbound().to_string(), format!("http://{}:9081/", host("admin")));
+    let proxy = shop.near.outbound().to_string();
+    let url = format!("http://{}:9081/", host("admin"));
     let of = |service: &str, rules: &str| {
         policy(
             &format!("shop/{service}"),
@@ -143,7 +145,8 @@ async fn connect_is_allowed_only_to_forward_proxies_or_ports_without_http_rules(
         "jwtRules: [{issuer: idp, jwksUri: 'http://other.shop.svc.cluster.local:9080/'}]",
     );
     let strict = object("PeerAuthentication", "shop/a", "mtls: {mode: STRICT}");
-    let (passes, refused) = ("GET /admin HTTP/1.1", "HTTP/1.1 403");
+    let passes = "GET /admin HTTP/1.1";
+    let refused = "HTTP/1.1 403";
     for (objects, expected) in [
         (plain.clone() + &deny_admin, refused),
         (plain.clone() + &strict, passes),
@@ -175,7 +178,8 @@ async fn tls_to_a_port_with_app_protocol_http_is_refused_through_every_service()
     for (objects, expected) in [(by_name, "secure over TLS"), (declared, "\nexit ")] {
         shop.apply(&objects);
         for (proxy, (service, _)) in shop.proxies().into_iter().flat_map(|proxy| services.map(|one| (proxy, one))) {
-            let (proxy, url) = (proxy.to_string(), format!("https://{}:8443/", host(service)));
+            let proxy = proxy.to_string();
+            let url = format!("https://{}:8443/", host(service));
             until(&url, &[expected], async || curl(&["-k", "-x", &proxy, &url]).await.replace("\nexit 0", "")).await;
         }
     }
@@ -194,7 +198,8 @@ async fn gateway_refuses_tls_to_an_http_port_of_an_instance_without_sidecar() {
         shop.apply(&objects);
         let proxies = [shop.east.at(port::EGRESS), shop.far.outbound()];
         for (proxy, (service, _)) in proxies.into_iter().flat_map(|proxy| services.map(|one| (proxy, one))) {
-            let (proxy, url) = (proxy.to_string(), format!("https://{}:8443/", host(service)));
+            let proxy = proxy.to_string();
+            let url = format!("https://{}:8443/", host(service));
             until(&url, &[expected], async || curl(&["-k", "-x", &proxy, &url]).await.replace("\nexit 0", "")).await;
         }
     }

@@ -210,7 +210,8 @@ async fn the_last_jwt_keys_outlive_their_issuer_and_the_gateway() {
 async fn wasm_plugin_is_pulled_with_an_image_pull_secret() {
     let programs = compiled();
     let mut east = Cluster::new("us-east", "found: true");
-    let (registry, echo) = (east.host(40), east.host(20));
+    let registry = east.host(40);
+    let echo = east.host(20);
     certify_app(east.directory(), &format!("IP:{registry}")).await;
     let program = programs.join("headers.wasm");
     fs::copy(&program, east.path("program.wasm")).expect("copied");

@@ -28,8 +28,10 @@ struct Istio {
 impl Istio {
     async fn start(cluster: &Cluster, netns: Option<&Netns>) -> Self {
         let [envoy] = installed(["envoy"]);
-        let (address, directory) = (SocketAddr::from((cluster.host(9), 15_012)), cluster.directory().to_owned());
-        let (script, netns) = (beside("istiod.py"), netns.map(|netns| netns.name().to_owned()));
+        let address = SocketAddr::from((cluster.host(9), 15_012));
+        let directory = cluster.directory().to_owned();
+        let script = beside("istiod.py");
+        let netns = netns.map(|netns| netns.name().to_owned());
         let istiod = within(netns.as_deref(), "istiod", &FROM_PYPI.join("python")).args([script]);
         let istiod = istiod.args([address.ip().to_string(), address.port().to_string()]).args(CALLERS);
         let istiod = istiod.start(&directory).expect("python runs");
@@ -81,7 +83,8 @@ fn details(pod: Ipv4Addr) -> String {
 
 /// Starts an application that greets on its TCP port.
 fn greeter(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
-    let (http, tcp) = (format!("{ip}:1{HTTP}"), format!("{ip}:{TCP}"));
+    let http = format!("{ip}:1{HTTP}");
+    let tcp = format!("{ip}:{TCP}");
     let args = ["sample-app", "--service", service, "--cluster", cluster.name, "--listen", &http, "--tcp-echo", &tcp];
     cluster.spawn("greeter", args)
 }
@@ -94,7 +97,8 @@ async fn sidecars_and_gateways_call_istio_with_its_certificates() {
     configure(&clusters[0], &istio.section("isthmus-system/isthmus"));
     federate(&mut clusters).await;
     let [east, west] = &clusters;
-    let (pod, behind) = (east.host(20), east.host(21));
+    let pod = east.host(20);
+    let behind = east.host(21);
     let details = details(pod);
     east.write("details.yaml", &details);
     let _apps = [app(east.directory(), "details", (behind, HTTP).into(), &[]), greeter(east, "details", behind)];
@@ -146,7 +150,8 @@ async fn gateways_apply_the_policies_of_istios_workloads_and_pass_tokens_on() {
     configure(&clusters[0], &istio.section("isthmus-system/isthmus"));
     federate(&mut clusters).await;
     let [east, west] = &clusters;
-    let (pod, behind) = (east.host(20), east.host(21));
+    let pod = east.host(20);
+    let behind = east.host(21);
     run("openssl", &["genrsa", "-out", &east.path("issuer.key").display().to_string()]).await.expect("installed");
     let _app = app(east.directory(), "details", (behind, HTTP).into(), &[]);
     let _envoy = istio.sidecar("sidecar_in.yaml", "", pod, behind);
@@ -164,7 +169,8 @@ async fn gateways_apply_the_policies_of_istios_workloads_and_pass_tokens_on() {
         object("AuthorizationPolicy", "shop/b", &format!("action: DENY, rules: [{{{denied}}}]")),
     ];
     east.write("details.yaml", &objects.join("\n---\n"));
-    let (far, login) = (Client::run(west, "productpage", 30).await, format!("Authorization: Bearer {token}"));
+    let far = Client::run(west, "productpage", 30).await;
+    let login = format!("Authorization: Bearer {token}");
     let call = async |proxy: &str, url: String| curl(&["-x", proxy, "-H", &login, &url]).await;
 
     // Istio's sidecar needs the token for its own check.
@@ -194,7 +200,9 @@ async fn a_sidecar_waits_for_istiod_unless_istio_is_gone() {
     federate(&mut clusters).await;
     let [east] = &clusters;
     let token = text(&east.token("--workload", "shop/reviews", "1h").await["token"]);
-    let (ip, control, section) = (east.host(20), east.at(port::CONTROL), istio.section("unknown"));
+    let ip = east.host(20);
+    let control = east.at(port::CONTROL);
+    let section = istio.section("unknown");
     let status = format!("{ip}:{SIDECAR_STATUS}");
     let config =
         format!("token: {token}\ngateways: [\"{control}\"]\nworkload_address: {ip}\nmetrics: \"{status}\"\n{section}");
@@ -214,7 +222,8 @@ async fn istio_callers_reach_a_strict_workload_and_policies_match_their_identity
     let istio = Istio::start(&east, Some(&netns)).await;
     east.start(None);
     east.process().wait_for_output("founded the federation").await;
-    let (pod, [allowed, denied, foreign]) = (east.host(20), [31, 32, 33].map(|number| east.host(number)));
+    let pod = east.host(20);
+    let [allowed, denied, foreign] = [31, 32, 33].map(|number| east.host(number));
     let strict = object("PeerAuthentication", "shop/default", "mtls: {mode: STRICT}");
     let rules = "rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/productpage]}}]}]";
     let objects = strict + &object("AuthorizationPolicy", "shop/reviews", rules);

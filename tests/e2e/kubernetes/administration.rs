@@ -45,7 +45,9 @@ impl GuideShell {
     async fn with_clusters(self, [east, west]: &[Kubernetes; 2], [east_name, west_name]: [&str; 2]) -> Self {
         west.prepare().await;
         east.prepare().await;
-        let (config, east, west) = (&east.config, &east.context, &west.context);
+        let config = &east.config;
+        let east = &east.context;
+        let west = &west.context;
         // Skip the rename if a context already has the guide's name, as with `kind` clusters.
         let rename = |old, new| format!("[ {old} = {new} ] || kubectl config rename-context {old} {new}");
         self.run(&format!("cp {config} kubeconfig; {}; {}", rename(east, east_name), rename(west, west_name))).await;

@@ -79,7 +79,8 @@ async fn clock_jumps_keep_the_lease_holder_and_renew_the_webhook_certificate() {
     let old = west.age_certificate().await;
     west.preload(&library).await;
     wait_until("the old certificate to serve", async || west.adds_sidecars().await).await;
-    let (holder, acquired) = (west.lease("holderIdentity").await, west.lease("acquireTime").await);
+    let holder = west.lease("holderIdentity").await;
+    let acquired = west.lease("acquireTime").await;
     let other = GATEWAYS.into_iter().find(|gateway| *gateway != holder).expect("two gateways");
 
     // By the other gateway's clock, the Lease was last renewed 30 hours ago.

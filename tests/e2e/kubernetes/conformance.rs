@@ -183,7 +183,8 @@ async fn one_exporter(east: &Kubernetes, west: &Kubernetes) {
     let servers = east.servers().await;
     for cluster in [east, west] {
         let import = cluster.import("alone", "its address", |import| import["spec"]["ips"].is_array()).await;
-        let (spec, metadata) = (&import["spec"], &import["metadata"]);
+        let spec = &import["spec"];
+        let metadata = &import["metadata"];
         let expected = json!({
             "type": "ClusterSetIP",
             "ips": spec["ips"],
@@ -266,7 +267,8 @@ async fn several_exporters(east: &Kubernetes, west: &Kubernetes) {
 
 /// Each instance of a headless service has a name.
 async fn headless(east: &Kubernetes, west: &Kubernetes) {
-    let (servers, name) = (east.servers().await, host("pods"));
+    let servers = east.servers().await;
+    let name = host("pods");
     for cluster in [east, west] {
         let import = cluster.import("pods", "is headless", |import| import["spec"]["type"] == "Headless").await;
         assert!(import["spec"]["ips"].is_null(), "{import}");

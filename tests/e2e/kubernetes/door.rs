@@ -27,8 +27,8 @@ impl Door {
         let mut line = String::new();
         BufReader::new(proxy.stdout.as_mut().expect("piped")).read_line(&mut line).await.expect("a line");
         let server: SocketAddr = line.split_whitespace().last().and_then(|word| word.parse().ok()).expect("an address");
-        let (listener, (is_busy, seen)) =
-            (TcpListener::bind("127.0.0.1:0").await.expect("bound"), watch::channel(false));
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let (is_busy, seen) = watch::channel(false);
         let address = listener.local_addr().expect("bound");
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {

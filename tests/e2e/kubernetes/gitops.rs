@@ -82,7 +82,8 @@ impl Kubernetes {
 
 /// Makes the root and the credentials, and renders the chart for each cluster, before anything runs.
 async fn files(helm: &Path, addresses: [String; 2]) -> [Files; 2] {
-    let (vault, mut credentials) = (Vault::new(DOMAIN).await, Vec::new());
+    let vault = Vault::new(DOMAIN).await;
+    let mut credentials = Vec::new();
     for name in NAMES {
         let root =
             ["credential", "create", name, "--federation", DOMAIN, "--root-cert", "root/root.crt", "--out", name];
@@ -115,7 +116,8 @@ async fn files(helm: &Path, addresses: [String; 2]) -> [Files; 2] {
 async fn call(client: &Kubernetes, server: &Kubernetes) {
     tokio::join!(client.run_reviews("books"), server.run_reviews("books"));
     server.apply(&service_export("reviews").replace("shop", "books")).await;
-    let (name, address) = (host("reviews").replace("shop", "books"), client.imported().await);
+    let name = host("reviews").replace("shop", "books");
+    let address = client.imported().await;
     let answer = client.call("books", &format!("--resolve {name}:9080:{address} http://{name}:9080/")).await;
     assert!(answer.contains(&name), "{answer}");
 }
@@ -128,8 +130,10 @@ async fn clusters_installed_by_gitops_rejoin_after_a_rebuild() {
     let contexts = any.kubectl(["config", "get-contexts", "-o", "name"], "").await;
     let mut last =
         contexts.lines().rev().map(|context| Kubernetes { config: any.config.clone(), context: context.to_owned() });
-    let (west, east) = (last.next().expect("a cluster"), last.next().expect("a cluster"));
-    let (east, west) = (east.rebuilt().await, west.rebuilt().await);
+    let west = last.next().expect("a cluster");
+    let east = last.next().expect("a cluster");
+    let east = east.rebuilt().await;
+    let west = west.rebuilt().await;
     let [east_files, west_files] = files(Path::new(&helm), [east.address().await, west.address().await]).await;
 
     west.apply_files(&west_files).await;

@@ -54,7 +54,8 @@ async fn gateway_resource_gets_an_address_and_serves_ingress_requests() {
     let cluster = clusters.east;
     let directory = tempfile::tempdir().expect("created");
     let file = |name: &str| directory.path().join(name).display().to_string();
-    let (key, certificate) = (file("tls.key"), file("tls.crt"));
+    let key = file("tls.key");
+    let certificate = file("tls.crt");
     certify(&key, &certificate, "DNS:*.example.com").await;
     let secret = ["-n", "books", "create", "secret", "tls", "wildcard", "--key", &key, "--cert", &certificate];
     cluster.kubectl(secret, "").await;

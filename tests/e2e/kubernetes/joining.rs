@@ -14,15 +14,16 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     let turn = Turn::take(Scope::Exclusive).await;
     let [kubernetes, _] = turn.clusters;
     kubernetes.apply(include_str!("../../../deploy/chart/crds/serviceexports.yaml")).await;
-    let (definition, established) =
-        ("crd/serviceexports.multicluster.x-k8s.io", ".status.conditions[?(@.type==\"Established\")].status");
+    let definition = "crd/serviceexports.multicluster.x-k8s.io";
+    let established = ".status.conditions[?(@.type==\"Established\")].status";
     // `kubectl wait` fails where there are no conditions yet.
     let is_established = async || kubernetes.get("default", definition, established).await == "True";
     wait_until("the definition", is_established).await;
     let namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
     kubernetes.apply(namespace).await;
 
-    let (mut east, api) = (Cluster::new("us-east", "found: true"), Door::to(kubernetes).await);
+    let mut east = Cluster::new("us-east", "found: true");
+    let api = Door::to(kubernetes).await;
     let config = east.config(DOMAIN, "us-east", "found: true").replace("manifests: manifests", "source: kubernetes");
     let lines = config.lines().filter(|line| !line.starts_with("vip_range"));
     std::fs::write(east.path("gateway.yaml"), lines.collect::<Vec<_>>().join("\n")).expect("written");
@@ -66,7 +67,8 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
     let directory = directory.to_str().expect("text");
     let root = east.isthmus_offline(["ca", "root", "--federation", DOMAIN, "--out", directory, "-o", "json"]).await;
     let root: Value = serde_json::from_str(&root).expect("JSON");
-    let (certificate, key) = (format!("{directory}/root.crt"), format!("{directory}/root.key"));
+    let certificate = format!("{directory}/root.crt");
+    let key = format!("{directory}/root.key");
     let found = ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"];
     let options = ["--root-cert", &certificate, "--root-key", &key, "--set", "inject.outboundPolicy=registryOnly"];
     let teams = ["--set", r#"config.ingress_team_fields=["annotations/example.com/*"]"#];

@@ -106,7 +106,8 @@ impl Outside {
 async fn gateways_of_two_namespaces_share_a_hostname_and_serve_all_listener_types() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
-    let (east, outside) = (clusters.east, Outside(tempfile::tempdir().expect("created")));
+    let east = clusters.east;
+    let outside = Outside(tempfile::tempdir().expect("created"));
     let (is_made, said) = outside.run(east, &CERTIFICATES.replace("CONTEXT", &east.context)).await;
     assert!(is_made, "{said}");
     east.apply(OBJECTS).await;

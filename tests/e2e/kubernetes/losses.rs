@@ -128,7 +128,8 @@ async fn partition_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     let of_both =
         async |path: &str| join_all(["pod/isthmus-0", "pod/isthmus-1"].map(|pod| east.get(SYSTEM, pod, path))).await;
     let ready_since = async || of_both(r#".status.conditions[?(@.type=="Ready")].lastTransitionTime"#).await;
-    let (both, before) = (of_both(".status.podIP").await.join(", "), ready_since().await);
+    let both = of_both(".status.podIP").await.join(", ");
+    let before = ready_since().await;
     let rule = format!("type filter hook prerouting priority -300; ip saddr {{ {both} }} ip daddr {{ {both} }} drop;");
     nft("cut", &format!("table ip cut {{ chain between {{ {rule} }}; }}")).await;
     sleep(LOAD_DURATION / 2).await;
@@ -191,7 +192,8 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
         east.wait_for_gateway_rollout().await;
         west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
     }
-    let (node, address) = (east.node_of("isthmus-0").await, east.get(SYSTEM, "pod/isthmus-0", ".status.podIP").await);
+    let node = east.node_of("isthmus-0").await;
+    let address = east.get(SYSTEM, "pod/isthmus-0", ".status.podIP").await;
     tokio::join!(east.call("books", DETAILS), west.call("books", DETAILS));
     let impatient = format!("-m 1 {DETAILS}");
     tokio::join!(east.start_calls("books", &impatient), west.start_calls("books", DETAILS));

@@ -34,8 +34,9 @@ async fn machines_join_clusters_on_kubernetes() {
         async || http::get_via_proxy(machines.at(port::EGRESS), &url).await.is_ok_and(|answer| answer.status == 200);
     wait_until("a service on Kubernetes to answer a machine", answers).await;
 
+    let name = in_books("details");
     // A gateway that other machines can reach refuses instances with loopback addresses.
-    let (name, listen) = (in_books("details"), format!("{address}:{HTTP}"));
+    let listen = format!("{address}:{HTTP}");
     let app = ["sample-app", "--service", "details", "--cluster", "machines", "--listen", &listen];
     let _details = machines.spawn("details.app", app);
     machines

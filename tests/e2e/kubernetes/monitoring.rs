@@ -14,7 +14,8 @@ const RULES: &str = include_str!("../../../deploy/chart/files/prometheus/rules.y
 async fn annotated_gateways_have_the_metrics_of_all_alerts() {
     let Clusters { east, west, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     // Both, because only the registry's leader has some of the metrics, and it may be in either.
-    let (mut pods, mut scraped) = (Vec::new(), String::new());
+    let mut pods = Vec::new();
+    let mut scraped = String::new();
     for cluster in [east, west] {
         let list = cluster.kubectl(["-n", "isthmus-system", "get", "pods", "-o", "json"], "").await;
         let list: Value = serde_json::from_str(&list).expect("JSON");

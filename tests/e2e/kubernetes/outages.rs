@@ -65,7 +65,8 @@ async fn calls_go_on_without_the_api_server() {
         east.command("kubectl", ["get", "--raw", "/readyz"]).output().await.is_ok_and(|asked| asked.status.success())
     };
     wait_until("the API server to answer", answers).await;
-    let [by_sidecar, without] = [east.end_calls("mesh").await, east.end_calls("books").await];
+    let by_sidecar = east.end_calls("mesh").await;
+    let without = east.end_calls("books").await;
     assert!(without.iter().all(|call| call == "200"), "{without:?}");
     // Well, without the sidecar, and well again.
     let phases: Vec<&[String]> = by_sidecar.chunk_by(|a, b| (a == "200") == (b == "200")).collect();

@@ -12,7 +12,8 @@ const NAME: &str = "api.example.com";
 async fn only_listed_hosts_are_reached() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
-    let (cluster, other) = (clusters.east, clusters.west);
+    let cluster = clusters.east;
+    let other = clusters.west;
     let server = ["config", "view", "--minify", "-o", "jsonpath={.clusters[0].cluster.server}"];
     let server = other.kubectl(server, "").await;
     let address = server.trim_start_matches("https://").trim_end_matches('/');

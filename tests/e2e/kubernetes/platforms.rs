@@ -76,7 +76,8 @@ impl Kubernetes {
 #[ignore = "needs Kubernetes"]
 async fn check_names_the_settings_that_a_platform_needs() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
-    let (cluster, rules) = (clusters.east, admission().to_string());
+    let cluster = clusters.east;
+    let rules = admission().to_string();
     let remedies = ["inject.redirectBy=node", "inject.agentTolerations", "exempt isthmus-system"];
     cluster.apply(&rules).await;
     wait_until("all remedies", async || cluster.printed_remedies("check --pre", remedies).await == [true; 3]).await;

@@ -48,7 +48,8 @@ impl Clusters {
     /// and until `meanwhile` completes.
     async fn call(&self, service: &str, rate: u32, seconds: u32, meanwhile: impl Future<Output = ()>) -> [Calls; 2] {
         let url = format!("http://{service}.pods.svc.clusterset.local:80/");
-        let (rate, seconds) = (rate.to_string(), seconds.to_string());
+        let rate = rate.to_string();
+        let seconds = seconds.to_string();
         let begin = async |namespace: &str| {
             let exec = ["-n", namespace, "exec", "-i", "client", "-c", "client", "--"];
             let program = ["python3", "-c", include_str!("pods/calls.py"), &url, &rate, &seconds];

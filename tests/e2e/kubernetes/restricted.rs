@@ -97,7 +97,8 @@ async fn no_container_runs_before_its_pod_is_redirected() {
     let Turn { clusters: [cluster, _], .. } = &Turn::unjoined().await;
     cluster.prepare().await;
     let nodes = cluster.kubectl(["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"], "").await;
-    let (first, last) = (nodes.split(' ').next().expect("a node"), nodes.rsplit(' ').next().expect("a node"));
+    let first = nodes.split(' ').next().expect("a node");
+    let last = nodes.rsplit(' ').next().expect("a node");
     let install =
         ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found", "--set", "inject.redirectBy=node"];
     cluster.isthmus(install).await;

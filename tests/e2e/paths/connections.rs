@@ -39,7 +39,8 @@ async fn tcp_connection_survives_restarts_of_the_callers_gateways() {
     let first = found(&wan, settings).await;
     let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
     let (second, plant) = tokio::join!(join(second, &first), join(Cluster::at_site("plant", &wan, 1, ""), &first));
-    let (pods, gateways) = (Cluster::at_site("us-east", &wan, 2, ""), [&first, &second]);
+    let pods = Cluster::at_site("us-east", &wan, 2, "");
+    let gateways = [&first, &second];
     let (_press, client) = tokio::join!(
         Workload::exported(&plant, "press", 20),
         Client::run_at_site(&pods, &gateways, "client", FROM_ROUTER)
@@ -81,7 +82,9 @@ async fn server_sees_caller_or_gateway_as_source_address_and_never_loopback() {
     let east = found(&wan, "").await;
     let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
     let [servers, clients] = [1, 2].map(|site| Cluster::at_site("us-east", &wan, site, ""));
-    let (address, gateways, inside) = (servers.host(30), [&east], ["netns", "exec", wan.namespace(1)]);
+    let address = servers.host(30);
+    let gateways = [&east];
+    let inside = ["netns", "exec", wan.namespace(1)];
     east.write("db.yaml", &manifests("db", &[address], Mesh::Sidecar, Offer::Exported));
     let server = ["python3", "-c", ADDRESS_ECHO_SCRIPT, &address.to_string(), &TCP.to_string()];
     let _server =
@@ -98,10 +101,8 @@ async fn server_sees_caller_or_gateway_as_source_address_and_never_loopback() {
     };
     let is_seen_at = async |client: &Client, site: u8| {
         wait_for(&format!("a caller from site {site}"), async || {
-            let (mut stream, mut seen) = (
-                http::connect_via_proxy(client.outbound(), &format!("{}:{TCP}", host("db"))).await.ok()?,
-                String::new(),
-            );
+            let mut stream = http::connect_via_proxy(client.outbound(), &format!("{}:{TCP}", host("db"))).await.ok()?;
+            let mut seen = String::new();
             stream.read_to_string(&mut seen).await.ok()?;
             let seen: Ipv4Addr = seen.parse().ok()?;
             assert!(!seen.is_loopback(), "{seen}");

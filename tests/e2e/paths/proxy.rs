@@ -18,7 +18,8 @@ const SQUID: &str = "10.78.2.1:3128";
 /// Starts the founder, and Squid at site 2. Only Squid can resolve the founder's name `hub.test`, and site 1 reaches
 /// only Squid.
 async fn behind_squid() -> (RoutedWan, Cluster, Process) {
-    let ([squid], wan) = (installed(["squid"]), network(3));
+    let [squid] = installed(["squid"]);
+    let wan = network(3);
     wan.part(&[0], &[1]);
     wan.set_hosts(2, "10.78.0.1 hub.test\n");
     wan.firewall("-t nat -A PREROUTING -d 10.78.0.1 -p tcp --dport 443 -j DNAT --to-destination :15443");

@@ -72,7 +72,8 @@ async fn gateway_without_advertised_address_forwards_for_sidecars_on_other_hosts
     let east = found(&wan, "").await;
     let shop = Cluster::at_site("shop", &wan, 1, "advertise: []\neast_west: {sidecars: gateway}");
     reconfigure(&shop, "listen: {", "listen: {east_west: 0.0.0.0, control: 0.0.0.0, ");
-    let (shop, pods) = (join(shop, &east).await, Cluster::at_site("shop", &wan, 2, ""));
+    let shop = join(shop, &east).await;
+    let pods = Cluster::at_site("shop", &wan, 2, "");
     let (_press, client) = tokio::join!(Workload::exported(&east, "press", 20), async {
         Client::run_at_site(&pods, &[&shop], "client", FROM_ROUTER).await
     });

@@ -42,7 +42,8 @@ async fn sidecar_and_ingress_calls_fail_over_in_a_brownout_and_cli_shows_why() {
     let mut sibling = east.add_gateway("second").await;
     let show = async |at: &Cluster| at.ask(["service", "show", "shop/reviews", "--port", "9080"]).await;
     sibling.sees("reviews", west.name, 1).await;
-    let (inside, outside) = (async || call_through(&client).await, async || http::get(east.at(INGRESS[0]), "/").await);
+    let inside = async || call_through(&client).await;
+    let outside = async || http::get(east.at(INGRESS[0]), "/").await;
     let is_shown = async |at: &Cluster| {
         let moved = &show(at).await["moved"][0];
         moved["proxies"] == 2
@@ -82,7 +83,8 @@ async fn sidecar_and_ingress_calls_fail_over_in_a_brownout_and_cli_shows_why() {
 async fn calls_stay_local_without_brownout_failover_and_retries_skip_the_standby() {
     let [east, west] = with_ingresses("brownout_failover: false").await;
     let (_far, client) = west.start_brownout(&east, 2).await;
-    let (inside, outside) = (async || call_through(&client).await, async || http::get(west.at(INGRESS[0]), "/").await);
+    let inside = async || call_through(&client).await;
+    let outside = async || http::get(west.at(INGRESS[0]), "/").await;
     assert_eq!((failed_over_percent(&inside).await, failed_over_percent(&outside).await), (0, 0));
 
     east.annotate_export("isthmus.dev/priority: '2'");
@@ -102,7 +104,8 @@ async fn low_rate_callers_detect_a_brownout_from_shared_statistics() {
     for number in 31..60 {
         clients.push(Client::run(&east, format!("client-{number}").leak(), number).await);
     }
-    let (mut pace, mut failed) = (tokio::time::interval(std::time::Duration::from_secs(1) / 30), [0; 6]);
+    let mut pace = tokio::time::interval(std::time::Duration::from_secs(1) / 30);
+    let mut failed = [0; 6];
     for number in 0..1_800 {
         pace.tick().await;
         // Rotate the order, so that the failures do not always hit the same clients.

@@ -53,7 +53,8 @@ async fn external_dns_fails_over_from_an_evacuated_or_dead_cluster() {
     tokio::join!(wait_for_health_status(&east, 200), wait_for_health_status(&west, 200));
     let _near = west.run_reviews("").await;
 
-    let (_server, [first, second]) = (start_gdnsd(&west, &east), [&west, &east].map(|cluster| cluster.at(INGRESS[0])));
+    let _server = start_gdnsd(&west, &east);
+    let [first, second] = [&west, &east].map(|cluster| cluster.at(INGRESS[0]));
     let resolve = async || {
         let address = dns::query(east.at(DNS), HOST, RecordType::A).await.ok()?.addresses().pop()?;
         Some(SocketAddr::new(address, INGRESS[0]))

@@ -23,8 +23,8 @@ impl Cluster {
             let output = self.cli(["cluster", "test-failover", "us-east"]).await;
             let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
             let failed = report["trials"].as_array()?.iter().filter_map(|trial| {
-                let (call, step) =
-                    (&trial["call"], trial["steps"].as_array()?.iter().find(|step| step["state"] == "bad")?);
+                let call = &trial["call"];
+                let step = trial["steps"].as_array()?.iter().find(|step| step["state"] == "bad")?;
                 Some([&call["from"], &call["cluster"], &call["to"], &step["name"]].map(text).join(" "))
             });
             let failed: Vec<String> = failed.collect();

@@ -136,7 +136,9 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let width = self.rows.iter().map(|row| row.what.chars().count()).max().unwrap_or(0);
         self.rows.iter().try_for_each(|row| {
-            let (what, seen, verdict) = (&row.what, row.seen.to_string(), row.verdict());
+            let what = &row.what;
+            let seen = row.seen.to_string();
+            let verdict = row.verdict();
             let target = match row.target.to_string() {
                 target if target.is_empty() => target,
                 target => format!("  {target}"),
@@ -189,7 +191,8 @@ pub fn run_on_network<N>(
 
 /// Resolves on SIGINT or SIGTERM.
 async fn stopped() -> std::io::Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -139,7 +139,8 @@ fn parse(message: &[u8], id: u16) -> Option<Answer> {
     if !is_answer || flags & 0x8000 == 0 {
         return None;
     }
-    let (questions, answers) = (reader.u16()?, reader.u16()?);
+    let questions = reader.u16()?;
+    let answers = reader.u16()?;
     reader.take(4)?;
     for _ in 0..questions {
         reader.name()?;

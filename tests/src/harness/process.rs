@@ -66,7 +66,8 @@ impl Spawn {
     pub fn start(self, directory: &Path) -> io::Result<Process> {
         let path = |kind| directory.join(format!("{}.{kind}", self.name));
         let append = |path: &Path| File::options().create(true).append(true).open(path);
-        let (stdout, stderr) = (path("stdout"), path("stderr"));
+        let stdout = path("stdout");
+        let stderr = path("stderr");
         let child = direct_command(&self.binary)
             .args(&self.args)
             .envs(self.env)

@@ -89,7 +89,8 @@ async fn wait_and_confirm_panics_if_the_state_reverts() {
 #[tokio::test(start_paused = true)]
 async fn a_paced_clock_ignores_stalls_and_waits_for_sockets() {
     pace_clock();
-    let (began, (mut near, mut far)) = (tokio::time::Instant::now(), tokio::net::UnixStream::pair().expect("sockets"));
+    let began = tokio::time::Instant::now();
+    let (mut near, mut far) = tokio::net::UnixStream::pair().expect("sockets");
     let (read, ()) = tokio::join!(tokio::time::timeout(HANG_GUARD, far.read_u8()), async {
         std::thread::sleep(Duration::from_millis(100));
         near.write_u8(7).await.expect("written");

@@ -20,7 +20,8 @@ pub(super) fn shorten<M: Model>(
     let mut answers: Vec<usize> = operations.iter().filter_map(|operation| operation.answered_at()).collect();
     answers.sort_unstable();
     let mut shortest = whole;
-    let (mut linearizable, mut contradictory) = (0, answers.len());
+    let mut linearizable = 0;
+    let mut contradictory = answers.len();
     while contradictory - linearizable > 1 {
         let middle = linearizable.midpoint(contradictory);
         let part = until(operations, answers[middle - 1]);

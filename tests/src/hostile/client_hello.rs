@@ -34,7 +34,8 @@ pub fn cases(right: &str) -> Vec<Case> {
     let host = |name: &[u8]| entry(HOST_NAME, name);
     let only = |name: &[u8]| vec![vector16(&host(name))];
     let list = |entries: &[Vec<u8>]| vec![vector16(&entries.concat())];
-    let (own, other) = (host(right.as_bytes()), host(b"other.example"));
+    let own = host(right.as_bytes());
+    let other = host(b"other.example");
     let unknown = entry(UNKNOWN_NAME, b"other.example");
     let mixed = right.split_inclusive('.').enumerate();
     let mixed: String =

@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn the_last_frame_is_the_rest() {
-        let (first, second) = (frame(DATA, 0, 1, &[b'x'; 300]), frame(DATA, END_STREAM, 1, b""));
+        let first = frame(DATA, 0, 1, &[b'x'; 300]);
+        let second = frame(DATA, END_STREAM, 1, b"");
         assert_eq!(split_last(&[&first[..], &second].concat()), (&first[..], &second[..]));
         assert_eq!(split_last(&first), (&[][..], &first[..]));
     }

@@ -28,8 +28,10 @@ pub fn messages(method: &str, path: &str, authority: &str) -> Vec<Case> {
     let pseudo = |fields: &[(&str, &str)]| -> Vec<u8> {
         fields.iter().flat_map(|(name, value)| field(name, value.as_bytes())).collect()
     };
-    let (method, scheme, path, authority) =
-        ((":method", method), (":scheme", "http"), (":path", path), (":authority", authority));
+    let method = (":method", method);
+    let scheme = (":scheme", "http");
+    let path = (":path", path);
+    let authority = (":authority", authority);
     let blocks = [
         ("CR and LF in a value", with("x", b"a\r\nX-Smuggled: 1")),
         ("a bare LF in a value", with("x", b"a\nX-Smuggled: 1")),
@@ -242,7 +244,8 @@ pub fn floods(path: &str, authority: &str) -> Vec<Flood> {
     let reset = |stream| frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes());
     let provoke = |stream| frame(WINDOW_UPDATE, 0, stream, &[0; 4]);
     let late = |stream| frame(DATA, 0, stream, b"x");
-    let (whole, begun) = (END_HEADERS | END_STREAM, END_HEADERS);
+    let whole = END_HEADERS | END_STREAM;
+    let begun = END_HEADERS;
     let endless = |first: Vec<u8>, count: usize, next: Vec<u8>| [first, next.repeat(count)].concat();
     let ending = [
         ("rapid reset", streams(&post, whole, reset)),

@@ -35,8 +35,8 @@ impl Conditions {
     /// Returns conditions with a round trip of `round_trip` milliseconds, and no rate limit or loss.
     #[must_use]
     pub const fn millis(round_trip: u64) -> Self {
-        let (round_trip, queue_delay_max) = (Duration::from_millis(round_trip), Duration::from_millis(50));
-        Self { round_trip, mbit: None, queue_delay_max, loss: 0.0, mtu: PACKET_MAX }
+        let round_trip = Duration::from_millis(round_trip);
+        Self { round_trip, mbit: None, queue_delay_max: Duration::from_millis(50), loss: 0.0, mtu: PACKET_MAX }
     }
 
     /// Returns these conditions with a limited rate.
@@ -59,7 +59,8 @@ impl Line {
                 tun.set_nonblocking(true).map(|()| tun)
             })?
         });
-        let (ends, conditions) = ([near?, far?], Arc::new(Mutex::new(Conditions::millis(0))));
+        let ends = [near?, far?];
+        let conditions = Arc::new(Mutex::new(Conditions::millis(0)));
         let watched = Arc::downgrade(&conditions);
         std::thread::spawn(move || forward_packets(&ends, &watched));
         Ok(Self(conditions))
@@ -127,7 +128,8 @@ mod tests {
 
     /// Sends `count` packets of `len` bytes at once, and returns how many have arrived after `millis`.
     fn arrived(conditions: Conditions, count: usize, len: usize, millis: u64) -> usize {
-        let (mut packets, start) = (Packets::new(1), Instant::now());
+        let mut packets = Packets::new(1);
+        let start = Instant::now();
         (0..count).for_each(|_| packets.enqueue(&vec![0; len], &conditions, start));
         std::iter::from_fn(|| packets.dequeue(start + Duration::from_millis(millis))).count()
     }

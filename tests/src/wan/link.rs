@@ -58,7 +58,8 @@ impl Link {
     pub async fn seeded(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
         let listener = TcpListener::bind(listen).await?;
         let address = listener.local_addr()?;
-        let (forward, backward) = (Lane::new(seed), Lane::new(!seed));
+        let forward = Lane::new(seed);
+        let backward = Lane::new(!seed);
         let wire = Arc::new(Wire { target, forward, backward, connections: watch::Sender::new(0) });
         let relay = Mutex::new(Some(Relay::run(listener, &wire)));
         Ok(Self { address, wire, relay })

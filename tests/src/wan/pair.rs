@@ -121,7 +121,8 @@ impl Pair {
         }
         for (way, host) in [(Way::Sidecars, MESHED), (Way::Gateways, PLAIN)] {
             for name in (0..services).map(|number| service(way, number)) {
-                let (ports, ip) = (format!("{{http: {}, tcp: {}}}", Self::HTTP, Self::TCP), self.ip(1, host));
+                let ports = format!("{{http: {}, tcp: {}}}", Self::HTTP, Self::TCP);
+                let ip = self.ip(1, host);
                 let manifest = format!(
                     "{{service: shop/{name}, ports: {ports}, instances: [\"{ip}\"], sidecar: {}, service_account: app}}\n",
                     host == MESHED
@@ -185,7 +186,8 @@ impl Pair {
 
     async fn gateway(&mut self, site: u8, join: &[&str]) -> io::Result<()> {
         fs::create_dir_all(self.path(site, "manifests"))?;
-        let (cluster, ip) = (CLUSTERS[usize::from(site)], self.ip(site, GATEWAY));
+        let cluster = CLUSTERS[usize::from(site)];
+        let ip = self.ip(site, GATEWAY);
         let config = format!(
             "federation: acme.mesh\ncluster: {cluster}\nlocality: {cluster}/a\ndata_dir: data\nmanifests: manifests\n\
              address: {ip}\nvip_range: 127.77.0.0/24\nfound: {}\n",
@@ -197,7 +199,8 @@ impl Pair {
 
     async fn sidecar(&mut self, site: u8) -> io::Result<()> {
         let token = self.isthmus(site, &["token", "create", "--workload", "shop/app"]).await?;
-        let (ip, gateway) = (self.ip(site, MESHED), self.ip(site, GATEWAY));
+        let ip = self.ip(site, MESHED);
+        let gateway = self.ip(site, GATEWAY);
         let config = format!("token: {}\ngateways: [\"{gateway}:15012\"]\nworkload_address: {ip}\n", token.trim());
         fs::write(self.path(site, "sidecar.yaml"), config)?;
         self.run(site, &["proxy", "--config", "sidecar.yaml"], (ip, 15_022).into()).await

@@ -98,7 +98,8 @@ impl RoutedWan {
     /// Drops every packet from the sites `from` to the sites `to`.
     pub fn drop_packets(&self, from: &[u8], to: &[u8]) {
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
-            let (from, to) = (interface(*from), interface(*to));
+            let from = interface(*from);
+            let to = interface(*to);
             self.firewall(&format!("-A FORWARD -i {from} -o {to} -j DROP"));
         }
     }
@@ -126,7 +127,8 @@ impl RoutedWan {
 
     /// Puts a site behind NAT: its connections come from the router's address, and other sites cannot connect to it.
     pub fn put_behind_nat(&self, site: u8) {
-        let (way, sources) = (interface(site), format!("{}/30", link_network(site)));
+        let way = interface(site);
+        let sources = format!("{}/30", link_network(site));
         self.firewall(&format!("-A FORWARD -o {way} -m conntrack --ctstate NEW,INVALID -j DROP"));
         self.firewall(&format!("-t nat -A POSTROUTING -s {sources} -j MASQUERADE"));
     }
@@ -152,7 +154,8 @@ impl RoutedWan {
     /// # Panics
     /// When the machine has no IPv6.
     pub fn add_ipv6(&self, site: u8) -> Ipv6Addr {
-        let (near, far) = (format!("fd78:{site}::1"), format!("fd78:{site}::2"));
+        let near = format!("fd78:{site}::1");
+        let far = format!("fd78:{site}::2");
         let out = interface(site);
         let at_router =
             format!("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding; ip addr add {near}/64 dev {out} nodad");
@@ -212,9 +215,11 @@ fn link_network(site: u8) -> Ipv4Addr {
 /// individually.
 fn site(router: &Netns, number: u8, has_line: bool) -> Result<(Netns, Option<Line>), String> {
     let site = Netns::new(&format!("site{number}"))?;
-    let ([a, b], [c, d]) = (SITES, LINKS);
+    let [a, b] = SITES;
+    let [c, d] = LINKS;
     let network = format!("{a}.{b}.{number}.0/24");
-    let (near, far) = (format!("{c}.{d}.{number}.1"), format!("{c}.{d}.{number}.2"));
+    let near = format!("{c}.{d}.{number}.1");
+    let far = format!("{c}.{d}.{number}.2");
     let out = interface(number);
     let line = has_line.then(|| Line::start([(router, &out), (&site, "wan")])).transpose();
     let line = line.map_err(|error| format!("cannot create a TUN device: {error}"))?;

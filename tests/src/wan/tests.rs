@@ -23,7 +23,8 @@ const DUPLEX_LEN: usize = 64 * 1024;
 fn pipe(shape: Shape, seed: u64) -> (DuplexStream, DuplexStream, std::sync::Arc<Lane>, JoinHandle<io::Result<()>>) {
     let lane = std::sync::Arc::new(Lane::new(seed));
     lane.set_shape(shape);
-    let ((near, source), (sink, far)) = (duplex(DUPLEX_LEN), duplex(DUPLEX_LEN));
+    let (near, source) = duplex(DUPLEX_LEN);
+    let (sink, far) = duplex(DUPLEX_LEN);
     let carried = lane.clone();
     let carrying = tokio::spawn(async move { carry(&carried, source, sink, Timer::Whole).await });
     (near, far, lane, carrying)
@@ -79,8 +80,9 @@ async fn bandwidth_is_shared_by_all_connections_of_a_direction() {
 #[tokio::test(start_paused = true)]
 async fn jitter_repeats_with_its_seed_and_stays_in_its_bound() {
     let shape = Shape { delay: TICK, jitter: Duration::from_millis(50), ..Shape::default() };
-    let (once, again, other) =
-        (arrival_times(shape, 1, 20).await, arrival_times(shape, 1, 20).await, arrival_times(shape, 2, 20).await);
+    let once = arrival_times(shape, 1, 20).await;
+    let again = arrival_times(shape, 1, 20).await;
+    let other = arrival_times(shape, 2, 20).await;
     assert_eq!(once, again);
     assert_ne!(once, other);
     assert!(*once.last().expect("twenty") < 20 * (Duration::from_millis(51) + TICK));

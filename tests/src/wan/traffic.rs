@@ -46,8 +46,8 @@ impl Application {
         loop {
             match read_head(&mut stream)?.split(' ').nth(1) {
                 Some("/bulk") => {
-                    let (head, chunk) =
-                        (format!("HTTP/1.1 200 OK\r\ncontent-length: {ENDLESS_BODY_LEN}\r\n\r\n"), vec![0; CHUNK]);
+                    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {ENDLESS_BODY_LEN}\r\n\r\n");
+                    let chunk = vec![0; CHUNK];
                     stream.get_mut().write_all(head.as_bytes())?;
                     loop {
                         stream.get_mut().write_all(&chunk)?;
@@ -128,7 +128,8 @@ impl Route {
         let idle = Mutex::new(Vec::new());
         let idle = || idle.lock();
         let request = || {
-            let (began, reused) = (Instant::now(), idle().pop());
+            let began = Instant::now();
+            let reused = idle().pop();
             let mut stream = reused.map_or_else(|| self.connect(), Ok)?;
             self.send(&mut stream, &format!("{method} /"), "content-length: 0\r\n")?;
             read_ok(&mut stream)?;
@@ -158,11 +159,13 @@ impl Route {
         warm_up: Duration,
         meanwhile: impl FnOnce() -> T,
     ) -> io::Result<(f64, T)> {
-        let (downloaded, over) = (AtomicU64::new(0), std::sync::OnceLock::new());
+        let downloaded = AtomicU64::new(0);
+        let over = std::sync::OnceLock::new();
         let arrived =
             if let Transfer::Upload(application) = transfer { &application.uploaded_bytes } else { &downloaded };
         let run = || {
-            let (mut stream, mut chunk) = (self.begin(transfer)?, vec![0; CHUNK]);
+            let mut stream = self.begin(transfer)?;
+            let mut chunk = vec![0; CHUNK];
             while over.get().is_none() {
                 let moved = match transfer {
                     Transfer::Download => stream.read(&mut chunk),
@@ -182,7 +185,8 @@ impl Route {
         thread::scope(|scope| {
             let running: Vec<_> = (0..streams).map(|_| scope.spawn(run)).collect();
             thread::sleep(warm_up);
-            let (began, before) = (Instant::now(), arrived.load(Ordering::Relaxed));
+            let began = Instant::now();
+            let before = arrived.load(Ordering::Relaxed);
             // Stop the transfers even if `meanwhile` panics, or the thread scope would wait forever.
             let result = catch_unwind(AssertUnwindSafe(meanwhile));
             let mbit = (arrived.load(Ordering::Relaxed) - before) as f64 * 8e-6 / began.elapsed().as_secs_f64();

@@ -265,7 +265,8 @@ fn modules_after<'a>(prefix: &'a str, code: &'a str) -> impl Iterator<Item = &'a
 fn modules_use_only_lower_layers() {
     let mut offenders = Vec::new();
     for parent in LAYERED {
-        let (directory, source) = (parent.trim_end_matches(".rs").trim_end_matches("/lib"), read(&root().join(parent)));
+        let directory = parent.trim_end_matches(".rs").trim_end_matches("/lib");
+        let source = read(&root().join(parent));
         let rows = source.lines().skip_while(|line| !line.starts_with("//! | layer |"));
         let layers: Vec<&str> = rows.map_while(|row| row.strip_prefix("//! |")?.split('|').next()).collect();
         let (_, parents) = directory.split_once("/src").expect("a directory of sources");
@@ -284,7 +285,8 @@ fn modules_use_only_lower_layers() {
             };
             let text = without_tests(&path);
             let code: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-            let (code, to_root) = (code.join("\n"), "super::".repeat(within.split('/').count()));
+            let code = code.join("\n");
+            let to_root = "super::".repeat(within.split('/').count());
             let used = modules_after(&from_crate, &code).chain(modules_after(&to_root, &code));
             // All layers may use the items of their parent module, unless that is the crate root.
             let used = used.filter(|used| parents.is_empty() || layer_of(used).is_some());
@@ -336,7 +338,8 @@ fn watch_guards_end_with_their_statement() {
             let guard =
                 [".borrow()", ".borrow_and_update()"].iter().find_map(|call| Some((line.find(call)?, call.len())));
             let Some((at, len)) = guard else { return false };
-            let (before, after) = (&line[..at], &line[at + len..]);
+            let before = &line[..at];
+            let after = &line[at + len..];
             let is_held = ["for ", "if let ", "match ", "while let "].iter().any(|block| line.starts_with(block));
             let is_named = line.starts_with("let ") && after == ";" && !line.contains("= *");
             // A guard in an argument lives until the call returns, even if it is cloned there.
@@ -411,8 +414,8 @@ fn test_features_are_not_enabled_in_installed_binaries() {
 #[test]
 fn tests_and_demo_build_dependencies_with_the_same_features() {
     // Exclude build scripts and proc macros, whose dependencies are compiled separately.
-    let (in_demo, in_tests) =
-        (["--edges", "normal,no-proc-macro"], ["--edges", "normal,dev,no-proc-macro", "--workspace"]);
+    let in_demo = ["--edges", "normal,no-proc-macro"];
+    let in_tests = ["--edges", "normal,dev,no-proc-macro", "--workspace"];
     let name = |line: &String| line.split(' ').take(2).collect::<String>();
     let used: BTreeSet<String> = libraries(&[&in_demo[..], &["-p", "isthmus"]].concat()).iter().map(name).collect();
     let changed = &libraries(&in_demo) - &libraries(&in_tests);

@@ -63,7 +63,8 @@ pub(crate) async fn connect(peer: &Peer, request: &str, count: usize) -> io::Res
 /// # Errors
 /// As [`ask`].
 pub(crate) async fn run(peer: &Peer, request: &Arc<str>, count: usize, duration: Duration) -> io::Result<Done> {
-    let (connected, mut clients) = (connect(peer, request, count).await?, JoinSet::new());
+    let connected = connect(peer, request, count).await?;
+    let mut clients = JoinSet::new();
     let begun = Instant::now();
     for mut stream in connected {
         let request = request.clone();

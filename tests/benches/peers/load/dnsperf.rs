@@ -23,8 +23,9 @@ pub(crate) fn write(directory: &Path, names: impl Iterator<Item = String>) -> io
 /// # Errors
 /// When a query was lost, or not answered with an address.
 pub(crate) async fn run(dnsperf: &Path, directory: &Path, peer: &Peer, duration: Duration) -> io::Result<Done> {
-    let (address, port, seconds) =
-        (peer.at.ip().to_string(), peer.at.port().to_string(), duration.as_secs().to_string());
+    let address = peer.at.ip().to_string();
+    let port = peer.at.port().to_string();
+    let seconds = duration.as_secs().to_string();
     let mut command = Command::new(dnsperf);
     command.args(["-s", &address, "-p", &port, "-l", &seconds, "-d", QUERIES, "-c", "8"]);
     let output = command.current_dir(directory).kill_on_drop(true).output().await?;

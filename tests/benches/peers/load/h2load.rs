@@ -37,8 +37,10 @@ pub(crate) async fn run(
         _ => {}
     }
     fs::write(directory.join(DATA), MESSAGE)?;
-    let (clients, seconds) = (format!("-c{CLIENTS}"), format!("-D{}", duration.as_secs()));
-    let (authority, url) = (format!(":authority: {host}"), format!("http://{}{path}", peer.at));
+    let clients = format!("-c{CLIENTS}");
+    let seconds = format!("-D{}", duration.as_secs());
+    let authority = format!(":authority: {host}");
+    let url = format!("http://{}{path}", peer.at);
     let log_file = format!("--log-file={LOG}");
     let mut command = Command::new(h2load);
     command.args(["-t1", "-m1", &clients, &seconds, &log_file, "-d", DATA, "-H", &authority]);
@@ -70,7 +72,8 @@ fn read(text: &str) -> Option<(f64, Duration)> {
         number.trim().parse::<u64>().ok()
     };
     let failed = ["failed", "errored", "timeout"].map(|kind| count(requests, kind));
-    let (done, good) = (count(requests, "done")?, count(line("status codes: ")?, "2xx")?);
+    let done = count(requests, "done")?;
+    let good = count(line("status codes: ")?, "2xx")?;
     let units = u32::try_from(good).ok()?;
     (failed == [Some(0); 3] && done == good).then_some((f64::from(units), took))
 }

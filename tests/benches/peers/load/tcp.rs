@@ -103,10 +103,12 @@ pub(crate) async fn messages(peer: &Peer, duration: Duration) -> io::Result<Done
     let mut clients = JoinSet::new();
     let begun = Instant::now();
     for _ in 0..CLIENTS {
-        let (name, at) = (peer.name.clone(), peer.at);
+        let name = peer.name.clone();
+        let at = peer.at;
         clients.spawn(async move {
             let mut stream = open(&name, at, ECHO).await?;
-            let (mut message, mut took) = ([0x61; MESSAGE_LEN], Vec::new());
+            let mut message = [0x61; MESSAGE_LEN];
+            let mut took = Vec::new();
             while begun.elapsed() < duration {
                 let sent = Instant::now();
                 exchange(&mut stream, &mut message).await?;
@@ -137,10 +139,12 @@ pub(crate) async fn bulk(peer: &Peer, duration: Duration) -> io::Result<Done> {
     let mut clients = JoinSet::new();
     let begun = Instant::now();
     for _ in 0..STREAMS {
-        let (name, at) = (peer.name.clone(), peer.at);
+        let name = peer.name.clone();
+        let at = peer.at;
         clients.spawn(async move {
             let mut stream = open(&name, at, FLOOD).await?;
-            let (mut chunk, mut bytes) = (vec![0; CHUNK], 0);
+            let mut chunk = vec![0; CHUNK];
+            let mut bytes = 0;
             while let Ok(read) = timeout_at(begun + duration, stream.read(&mut chunk)).await {
                 match read? {
                     0 => return Err(io::ErrorKind::UnexpectedEof.into()),

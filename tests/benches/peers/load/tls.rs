@@ -50,7 +50,8 @@ pub(crate) async fn connections(peer: &Peer, config: &Arc<ClientConfig>, duratio
     let mut clients = JoinSet::new();
     let begun = Instant::now();
     for _ in 0..CLIENTS {
-        let (at, config) = (peer.at, config.clone());
+        let at = peer.at;
+        let config = config.clone();
         clients.spawn(async move {
             let mut took = Vec::new();
             while begun.elapsed() < duration {
@@ -81,7 +82,8 @@ pub(crate) async fn bulk(peer: &Peer, config: &Arc<ClientConfig>, duration: Dura
     let mut clients = JoinSet::new();
     let begun = Instant::now();
     for _ in 0..STREAMS {
-        let (at, config) = (peer.at, config.clone());
+        let at = peer.at;
+        let config = config.clone();
         clients.spawn(async move {
             let mut stream = open(at, &config).await?;
             let mut bytes = 0;
@@ -110,7 +112,8 @@ async fn download(stream: &mut TlsStream<TcpStream>, end: Instant) -> io::Result
     if !text.starts_with("HTTP/1.1 200 ") || !is_whole {
         return Err(io::Error::other(format!("this is not the file: {text}")));
     }
-    let (mut chunk, mut bytes) = (vec![0; CHUNK], 0);
+    let mut chunk = vec![0; CHUNK];
+    let mut bytes = 0;
     while bytes < FILE_LEN {
         let Ok(read) = timeout_at(end, stream.read(&mut chunk)).await else { break };
         match read? {

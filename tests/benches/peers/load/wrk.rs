@@ -23,8 +23,10 @@ pub(crate) async fn run(
     (host, fields): (&str, &[&str]),
     duration: Duration,
 ) -> io::Result<Done> {
-    let (clients, seconds) = (format!("-c{CLIENTS}"), format!("-d{}s", duration.as_secs()));
-    let (host, url) = (format!("Host: {host}"), format!("http://{}/", peer.at));
+    let clients = format!("-c{CLIENTS}");
+    let seconds = format!("-d{}s", duration.as_secs());
+    let host = format!("Host: {host}");
+    let url = format!("http://{}/", peer.at);
     let mut command = Command::new(wrk);
     command.args(["-t1", &clients, &seconds, "--latency", "-H", &host]).kill_on_drop(true);
     command.args(fields.iter().flat_map(|field| ["-H", field])).arg(&url);

@@ -33,7 +33,8 @@ const ADDRESSES: &str = "vip_range: 198.18.0.0/15\n";
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
     let dnsperf = programs.dnsperf.needed()?;
     let stage = Stage::new()?;
-    let (mut peers, mut directory) = (Vec::new(), PathBuf::new());
+    let mut peers = Vec::new();
+    let mut directory = PathBuf::new();
     for ((name, services), host) in
         [(FEW, hosts::GATEWAY), (MANY, hosts::OTHER_GATEWAY), (CHANGING, hosts::CHANGING_GATEWAY)]
     {

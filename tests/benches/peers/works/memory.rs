@@ -41,7 +41,8 @@ pub(crate) async fn measure(programs: &Programs, report: &mut Report) -> io::Res
         let many = Quantity::Bytes(peer.resident()?);
         drop(connected);
         let label = |what: &str| format!("memory: {}, {what}", peer.name);
-        let (alone, busy) = (label("idle"), label(&format!("{CLIENTS} idle clients")));
+        let alone = label("idle");
+        let busy = label(&format!("{CLIENTS} idle clients"));
         if peer.name == OURS {
             report.below(alone.to_string(), idle, IDLE_MAX);
             report.below(busy.to_string(), many, CONNECTED_MAX);

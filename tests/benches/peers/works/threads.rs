@@ -64,7 +64,8 @@ fn row(kind: &str, threads: u8) -> String {
 
 /// Starts each kind of proxy with so many threads.
 async fn start(stage: &Stage, programs: &Programs, threads: u8) -> io::Result<Vec<Peer>> {
-    let ([gateway, sidecar, envoy], mode) = (hosts::THREADED.map(|first| first + threads), Mode::Threads(threads));
+    let [gateway, sidecar, envoy] = hosts::THREADED.map(|first| first + threads);
+    let mode = Mode::Threads(threads);
     let service =
         Service { name: SERVICE, ports: &[("http", HTTP)], address: stage.ip(hosts::PLAIN), sidecar_port: None };
     let manifests = [service.file(), ("limits.yaml".to_owned(), LIMITS.to_owned())];
@@ -79,7 +80,8 @@ async fn start(stage: &Stage, programs: &Programs, threads: u8) -> io::Result<Ve
 
 /// Compares the most threads with the most that have a core each, if the machine has too few.
 fn judge(report: &mut Report, title: &str, rows: &[Seen]) -> io::Result<()> {
-    let (cores, [.., most]) = (available_parallelism()?.get(), THREADS);
+    let cores = available_parallelism()?.get();
+    let [.., most] = THREADS;
     let fitting = THREADS.into_iter().rfind(|threads| usize::from(*threads) <= cores);
     let Some(fitting) = fitting.filter(|fitting| *fitting < most) else { return Ok(()) };
     for kind in OURS {

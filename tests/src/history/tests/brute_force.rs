@@ -85,7 +85,8 @@ fn compare<M: Model>(
     wrong: impl Fn(&mut XorShift, &M::Ret) -> M::Ret,
 ) {
     let random = &mut XorShift(seed);
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for round in 0..ROUNDS {
         let plan = Plan { clients: 3, operations: 3 + round % 4, lost: 20, repeated: 5, wrong: 30 };
         let history = simulate(model, &plan, random, &operation, &wrong);
