@@ -25,7 +25,8 @@ impl RootContext for Root {
         // A JSON library would make up most of this program's size.
         let field = |name: &str| Some(text.split_once(&format!("\"{name}\":\""))?.1.split_once('"')?.0.to_owned());
         let (Some(upstream), Some(host)) = (field("upstream"), field("host")) else { return false };
-        (self.upstream, self.host) = (upstream, host);
+        self.upstream = upstream;
+        self.host = host;
         true
     }
 
