@@ -1,6 +1,7 @@
 //! The house rules that a compiler does not check. Each failure names the file and what to do.
 
 mod manual;
+mod tuples;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
