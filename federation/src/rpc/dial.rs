@@ -190,7 +190,9 @@ impl Dialer {
     }
 
     fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<DialRoute>>) -> PeerLink {
-        let (seed, connector, peer) = (score(self.connector.identity.id(), peer), self.connector.clone(), peer.clone());
+        let seed = score(self.connector.identity.id(), peer);
+        let connector = self.connector.clone();
+        let peer = peer.clone();
         PeerLink::new(seed, self.connector.identity.clone(), move |monitor| {
             connector.open_channel(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
         })
@@ -218,14 +220,20 @@ impl ChannelConnector {
         let meant = SpiffeId::gateway(domain.clone(), peer.gateway.clone());
         let expected: Expected = Arc::new(move |id: &SpiffeId| *id == meant);
         let tls = self.identity.client_config(expected, &[ALPN_H2]);
-        let (shared, named) = (domain.gateway_sni(), domain.gateway_sni_of(&peer.gateway));
-        let (peer, addresses, connect) = (peer.clone(), self.addresses.clone(), self.connect.clone());
+        let shared = domain.gateway_sni();
+        let named = domain.gateway_sni_of(&peer.gateway);
+
+        let peer = peer.clone();
+        let addresses = self.addresses.clone();
+        let connect = self.connect.clone();
         let default_route = Box::new(move || DialRoute::new(connect.clone(), addresses.address_of(&peer)));
         let opener = Arc::new(Opener { default_route, route, relayed_sni: Some(named.clone()), tls, monitor });
         let shares_address = Arc::new(AtomicBool::new(false));
         lazy_channel(endpoint, move || {
-            let (opener, shares_address) = (opener.clone(), shares_address.clone());
-            let (shared, named) = (shared.clone(), named.clone());
+            let opener = opener.clone();
+            let shares_address = shares_address.clone();
+            let shared = shared.clone();
+            let named = named.clone();
             async move {
                 if !shares_address.load(Ordering::Relaxed) {
                     let opened = opener.open_connection(shared).await;
@@ -245,7 +253,8 @@ impl ChannelConnector {
 /// A channel to `host` over TLS with the given SNI. Connects on first use.
 #[must_use]
 pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tls: Arc<ClientConfig>) -> Channel {
-    let (only, route) = (DialRoute::new(connect.clone(), host), watch::Sender::default().subscribe());
+    let only = DialRoute::new(connect.clone(), host);
+    let route = watch::Sender::default().subscribe();
     let opener = Arc::new(Opener {
         default_route: Box::new(move || only.clone()),
         route,
@@ -254,7 +263,8 @@ pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tl
         monitor: Monitor::for_dedicated_channel(RoundTrip::default()),
     });
     lazy_channel(&keep_alive_endpoint(), move || {
-        let (opener, sni) = (opener.clone(), sni.clone());
+        let opener = opener.clone();
+        let sni = sni.clone();
         async move { opener.open_connection(sni).await }
     })
 }

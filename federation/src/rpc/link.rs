@@ -95,9 +95,15 @@ struct LinkState {
 
 impl SharedLink {
     fn new(seed: u64) -> Arc<Self> {
-        let (round_trips, waiting_since, connection, has_failed, is_urgent) = Default::default();
-        let (used_at, rng) = (Instant::now(), StdRng::seed_from_u64(seed));
-        let state = LinkState { round_trips, used_at, waiting_since, connection, has_failed, is_urgent, rng };
+        let state = LinkState {
+            round_trips: RoundTrip::default(),
+            used_at: Instant::now(),
+            waiting_since: None,
+            connection: (0, false),
+            has_failed: false,
+            is_urgent: false,
+            rng: StdRng::seed_from_u64(seed),
+        };
         Arc::new(Self { state: Mutex::new(state), caller_waiting: Notify::new(), wakes: watch::Sender::default() })
     }
 }
@@ -359,7 +365,8 @@ impl Monitor {
     pub(super) fn monitor_connection(&self, wire: Box<dyn Wire>) -> MonitoredConnection {
         let mut state = self.shared.state.lock();
         let number = state.connection.0 + 1;
-        (state.connection, state.waiting_since) = ((number, true), Some(Instant::now()));
+        state.connection = (number, true);
+        state.waiting_since = Some(Instant::now());
         let timeout_task = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().wait_for_timeout())));
         MonitoredConnection { wire, monitor: self.clone(), number, timeout_task }
     }
@@ -451,7 +458,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn read_timeout_runs_only_while_a_caller_waits_and_grows_with_round_trip_time() {
         for (round_trip, limit) in [(1, 3_000), (800, 7_400)] {
-            let ((near, mut far), link) = (duplex(16), link());
+            let (near, mut far) = duplex(16);
+            let link = link();
             link.record_round_trip(Duration::from_millis(round_trip));
             let mut watched =
                 Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.monitor_connection(Box::new(near));
@@ -467,7 +475,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn read_timeout_of_urgent_link_starts_at_the_last_received_byte() {
-        let ((near, mut far), link) = (duplex(16), link());
+        let (near, mut far) = duplex(16);
+        let link = link();
         link.set_urgent(true);
         let mut watched =
             Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.monitor_connection(Box::new(near));
@@ -481,8 +490,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_during_an_outage_and_resets_when_the_link_becomes_urgent() {
-        let (link, began) = (link(), Instant::now());
-        let (mut backoff, mut attempts) = (link.backoff(), 0);
+        let link = link();
+        let began = Instant::now();
+        let mut backoff = link.backoff();
+        let mut attempts = 0;
         while began.elapsed() < Duration::from_secs(3_600) {
             backoff.wait_after_failure().await;
             attempts += 1;
