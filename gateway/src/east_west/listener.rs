@@ -28,6 +28,7 @@ use isthmus_proxy::net::socket::{self, Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
 use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_proxy::{DataPlane, Metrics};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -54,6 +55,8 @@ const RETIRE_CONCURRENCY_MAX: usize = 64;
 const REMOVED_INSTANCE_GRACE: Duration = Duration::from_secs(1);
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
+/// A TLS record with the fatal alert `unrecognized_name` (RFC 6066 §3).
+const UNRECOGNIZED_NAME_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
 /// A connection whose TLS this gateway terminates.
 type TerminatedStream = PeerStream<Prefixed<TcpStream>>;
@@ -225,6 +228,11 @@ impl ListenerState {
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
                 self.metrics().count_failed_handshake(FailureReason::Name);
+                // The alert tells a gateway that it has the wrong address, so that it backs off. After a plain close it
+                // would assume a load balancer whose gateway restarts.
+                if sni.starts_with("gateway.") {
+                    let _ = admitted.stream.write_all(&UNRECOGNIZED_NAME_ALERT).await;
+                }
             }
         }
     }
