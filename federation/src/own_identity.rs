@@ -229,10 +229,11 @@ impl OwnIdentity {
         let node = self.node;
         let standing = self.standing.clone();
         let own = SharedIdentity(Mutex::new(self));
+        let refusals = reconsider_refusals(&handle, own.lock().live.clone(), standing.subscribe());
         let inquirer = MembershipChecker { own: &own, handle: &handle, node, standing, dial_options };
         shutdown
             .run_until_cancelled(async {
-                tokio::join!(Box::pin(own.follow_registry(&handle)), Box::pin(inquirer.run()))
+                tokio::join!(Box::pin(own.follow_registry(&handle)), Box::pin(inquirer.run()), Box::pin(refusals))
             })
             .await;
     }
@@ -285,6 +286,28 @@ impl SharedIdentity {
                 () = clock::pause(if has_failed { RETRY_PAUSE } else { RENEWAL_CHECK_INTERVAL }) => {}
                 changed = registry.changed() => if changed.is_err() { return },
             }
+        }
+    }
+}
+
+/// Tells the dialer whether the federation accepts this gateway, and retries refusing peers after each event that may
+/// change their answer: a readmission, a step of the clock, or a new trust bundle, which every renewal brings too.
+async fn reconsider_refusals(handle: &Handle, live: LiveIdentity, mut standing: watch::Receiver<IdentityStatus>) {
+    let dialer = handle.dialer();
+    let mut trust = live.trust_changes();
+    loop {
+        tokio::select! {
+            biased;
+            Ok(()) = standing.changed() => {
+                let is_excluded = standing.borrow_and_update().problem(clock::now().into()).is_some();
+                if is_excluded {
+                    dialer.refusals().begin_exclusion(handle.cluster());
+                } else if dialer.refusals().end_exclusion() {
+                    dialer.retry_refused_peers();
+                }
+            }
+            Ok(()) = trust.changed() => dialer.retry_refused_peers(),
+            () = clock::pause(Duration::MAX) => dialer.retry_refused_peers(),
         }
     }
 }

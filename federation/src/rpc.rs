@@ -1,10 +1,12 @@
 //! gRPC between gateways: [`serve`] accepts connections, [`dial`] opens them by a [`route`], [`caller`] identifies the
-//! caller, [`link`] monitors a connection, and [`peer`] has a gateway's address.
+//! caller, [`link`] monitors a connection, `refusal` limits the attempts that peers refuse, and [`peer`] has a
+//! gateway's address.
 
 pub mod caller;
 pub mod dial;
 pub(crate) mod greet;
 pub mod link;
 pub mod peer;
+pub(crate) mod refusal;
 pub mod route;
 pub mod serve;

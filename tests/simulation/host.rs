@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use isthmus_federation::clocks::Clocks;
@@ -26,7 +26,7 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
 use isthmus_settings::registry::{GatewayName, JoinTimeouts, Timing, Voting};
-use isthmus_tests::wan::{Accepted, MachineId, VirtualWan};
+use isthmus_tests::wan::{Accepted, MachineId};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
@@ -60,6 +60,8 @@ pub(crate) struct Host {
     pub(crate) lies: bool,
     /// If set, it loses power after this many syncs following its next start.
     pub(crate) dies_after: Option<usize>,
+    /// The number of connections that it has tried to open.
+    pub(crate) dials: Arc<AtomicUsize>,
     /// The entry point for clients.
     pub(crate) door: GatedListener,
     /// The registry revisions seen here, in order, across restarts.
@@ -106,14 +108,6 @@ pub(crate) fn address(machine: MachineId) -> SocketAddr {
     SocketAddr::from(([10, 7, high, low], PORT))
 }
 
-fn connect(wan: &VirtualWan, from: MachineId) -> Connect {
-    let wan = wan.clone();
-    Connect::from_fn(move |to, _| {
-        let wan = wan.clone();
-        async move { wan.connect(from, to.address().expect("no gateway has a name")).await }
-    })
-}
-
 impl Host {
     /// A new machine with an empty disk.
     pub(crate) fn new(machine: MachineId, cluster: &str, gateway: &str, locality: &str, setting: &Setting) -> Self {
@@ -136,6 +130,7 @@ impl Host {
             skew: Arc::default(),
             lies: false,
             dies_after: None,
+            dials: Arc::default(),
             door: GatedListener::default(),
             catalog: None,
             declaration: None,
@@ -146,6 +141,17 @@ impl Host {
             seen: Arc::default(),
             life: None,
         }
+    }
+
+    fn connector(&self) -> Connect {
+        let wan = self.setting.wan.clone();
+        let from = self.machine;
+        let dials = Arc::clone(&self.dials);
+        Connect::from_fn(move |to, _| {
+            dials.fetch_add(1, Ordering::Relaxed);
+            let wan = wan.clone();
+            async move { wan.connect(from, to.address().expect("no gateway has a name")).await }
+        })
     }
 
     fn data(&self) -> DataDir {
@@ -182,7 +188,7 @@ impl Host {
         patience: JoinTimeouts,
     ) -> Result<EnrolledGateway, EnrollError> {
         self.setting.wan.up(self.machine);
-        member::join(&self.name, &self.data(), token, patience, &[connect(&self.setting.wan, self.machine)]).await
+        member::join(&self.name, &self.data(), token, patience, &[self.connector()]).await
     }
 
     /// Starts the gateway from the state on its disk.
@@ -222,7 +228,7 @@ impl Host {
             timing: Timing::default(),
             voting: VOTING,
             clocks: self.clocks(),
-            connect: connect(&self.setting.wan, self.machine),
+            connect: self.connector(),
             disk: Disk::Simulated(disk.clone()),
             entries_per_snapshot: self.setting.entries_per_snapshot,
             ..ReplicaOptions::default()
@@ -242,8 +248,7 @@ impl Host {
         )));
         let handle = replica.handle();
         if self.setting.follows_trust {
-            let ways =
-                PeerDialOptions { connectors: vec![connect(&self.setting.wan, self.machine)], peers: Vec::new() };
+            let ways = PeerDialOptions { connectors: vec![self.connector()], peers: Vec::new() };
             tasks.spawn(own_identity.run(handle.clone(), ways, stop.clone()));
             tasks.spawn(
                 stop.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(self.declaration.clone())),

@@ -13,6 +13,7 @@ mod learners;
 mod members;
 mod models;
 mod ordeal;
+mod refusals;
 mod runs;
 mod seeds;
 mod setting;

@@ -57,6 +57,7 @@ impl PeeringService {
         let registry = self.supervisor.context.committed_registry();
         let Principal::Gateway(name) = &caller.id().principal else { return };
         let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
+        context.dialer.refusals().record_accepting(&PeerAddress::from(node).key());
         context.dialer.link(&node.into()).wake();
         if greeting.stopping {
             context.resignations.record(Resignation::Stopping, id);

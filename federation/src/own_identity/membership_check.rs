@@ -1,7 +1,8 @@
 //! Checks a gateway's membership after it has been offline, and obtains new certificates if needed.
 //!
 //! Peers reject an expired or denied certificate in the TLS handshake without giving a reason. The gateway therefore
-//! asks at their join endpoint: at startup, and while it has no contact with a quorum.
+//! asks at their join endpoint: at startup, and while it has no contact with a quorum. Once a member has
+//! refused it, only that member is asked, for as long as it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,13 +29,14 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ClientConfig;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use super::{IdentityStatus, SharedIdentity};
 use crate::member::data_dir::DataDirError;
 use crate::node::Handle;
 use crate::raft::signature::sign_readmission;
 use crate::rpc::dial::{ALPN_H2, root_cause, tls_channel};
+use crate::rpc::refusal::Target;
 use crate::rpc::route::Connect;
 
 /// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
@@ -42,7 +44,7 @@ const HOSTS_PER_ROUND: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The initial delay between rounds of membership checks. It doubles up to the maximum, because all gateways run these
-/// checks when the quorum is lost.
+/// checks when the quorum is lost. The maximum is also the time until a gateway notices that its fence was lifted.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The interval between membership checks on a healthy gateway. They are needed because a takeover may have superseded
@@ -73,12 +75,22 @@ enum InquiryError {
     Refused(#[from] Refusal),
     #[error("{}", root_cause(.0))]
     Unanswered(#[from] Status),
+    /// The address keeps failing for this reason, and was not asked.
+    #[error("{0}")]
+    Deferred(String),
     #[error("its certificate request awaits the root's signature: see `isthmus csr list` at an administrator")]
     Unsigned,
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Disk(#[from] DataDirError),
+}
+
+/// An address, and the index of the connector that reaches it.
+#[derive(Clone)]
+struct JoinEndpoint {
+    host: HostPort,
+    connector: usize,
 }
 
 /// A peer gateway that has responded to a membership check.
@@ -100,8 +112,9 @@ impl MembershipChecker<'_> {
         let _ =
             timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates_node(self.node)))
                 .await;
+        let mut refused_by = None;
         for round in 0.. {
-            let (refusal, renewal_error) = self.query_peers(round).await;
+            let (refusal, renewal_error) = self.query_peers(round, &mut refused_by).await;
             let before = self.standing.borrow().clone();
             let after = IdentityStatus { is_checked: true, refusal, renewal_error, ..before.clone() };
             let problem = after.problem(clock::now().into());
@@ -145,23 +158,41 @@ impl MembershipChecker<'_> {
             .collect()
     }
 
+    fn endpoints_of_round(&self, registry: &Registry, round: usize) -> Vec<JoinEndpoint> {
+        let hosts = self.hosts_to_query(registry);
+        let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
+        let mut endpoints = Vec::new();
+        for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
+            for connector in 0..self.dial_options.connectors.len() {
+                endpoints.push(JoinEndpoint { host: host.clone(), connector });
+            }
+        }
+        endpoints
+    }
+
     /// Queries one round of peers. Returns the federation's refusal, or the reason why needed certificates were not
     /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
-    async fn query_peers(&self, round: usize) -> (Option<Refusal>, Option<String>) {
+    ///
+    /// `refused_by` is the member that refused or deferred this gateway in the last round. It replaces the round.
+    async fn query_peers(
+        &self,
+        round: usize,
+        refused_by: &mut Option<JoinEndpoint>,
+    ) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
-        let hosts = self.hosts_to_query(&registry);
+        let endpoints = match refused_by.take() {
+            Some(endpoint) => vec![endpoint],
+            None => self.endpoints_of_round(&registry, round),
+        };
         let mut asked = FuturesUnordered::new();
-        let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
-        for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
-            for connect in &self.dial_options.connectors {
-                let reaching = self.query_peer(&registry, (connect, host));
-                asked.push(async move { (host, reaching.await) });
-            }
+        for endpoint in &endpoints {
+            let reaching = self.query_unless_foreign(&registry, endpoint);
+            asked.push(async move { (endpoint, reaching.await) });
         }
         let mut is_lapsed = self.is_expired();
         let mut failures = BTreeSet::new();
         let mut refusal = self.standing.borrow().refusal.clone();
-        while let Some((host, reached)) = asked.next().await {
+        while let Some((endpoint, reached)) = asked.next().await {
             let result = match reached {
                 Ok(contact) if self.is_expired() || contact.missed_rotation => {
                     is_lapsed = true;
@@ -174,6 +205,9 @@ impl MembershipChecker<'_> {
                 }
                 Err(setback) => Err(setback),
             };
+            if matches!(result, Err(InquiryError::Refused(_) | InquiryError::Unsigned)) {
+                *refused_by = Some(endpoint.clone());
+            }
             match result {
                 Ok(()) => return (None, None),
                 Err(InquiryError::Refused(refusal)) => return (Some(refusal), None),
@@ -184,7 +218,7 @@ impl MembershipChecker<'_> {
                     );
                 }
                 Err(unsigned @ InquiryError::Unsigned) => return (None, Some(unsigned.to_string())),
-                Err(setback) => drop(failures.insert(format!("{host} ({setback})"))),
+                Err(setback) => drop(failures.insert(format!("{} ({setback})", endpoint.host))),
             }
         }
         (refusal, is_lapsed.then(|| format!("it has tried [{}]", Vec::from_iter(failures).join(", "))))
@@ -204,6 +238,27 @@ impl MembershipChecker<'_> {
         tls: Arc<ClientConfig>,
     ) -> ReadmissionClient<Channel> {
         ReadmissionClient::new(tls_channel(connect, host.clone(), self.handle.dialer().federation().join_sni(), tls))
+    }
+
+    /// Queries `endpoint`, but only rarely if it keeps failing verification or belongs to another founding.
+    async fn query_unless_foreign(
+        &self,
+        registry: &Arc<Registry>,
+        endpoint: &JoinEndpoint,
+    ) -> Result<ReadmissionPeer, InquiryError> {
+        let refusals = self.handle.dialer().refusals();
+        let target = Target::JoinEndpoint { host: endpoint.host.clone(), connector: endpoint.connector };
+        refusals.admit(&target).map_err(InquiryError::Deferred)?;
+
+        let connect = &self.dial_options.connectors[endpoint.connector];
+        let reached = self.query_peer(registry, (connect, &endpoint.host)).await;
+        match &reached {
+            Err(InquiryError::Unanswered(status)) if is_foreign(status) => {
+                refusals.record_refusal(&target, &root_cause(status));
+            }
+            _ => refusals.clear(&target),
+        }
+        reached
     }
 
     async fn query_peer(
@@ -316,6 +371,16 @@ impl MembershipChecker<'_> {
         own.data.update_node(|file| file.with_roots(&roots).with_successors(successors))?;
         live.set_trust(self.trust_bundle(&current, roots)?);
         Ok(own.install_certificates(&current, &certificates)?)
+    }
+}
+
+/// Whether an inquiry has failed because its server is not a member of this gateway's federation, as far as it knows.
+fn is_foreign(status: &Status) -> bool {
+    match VerifyError::find_in(status) {
+        // This member's answer counts as soon as this gateway loses its quorum.
+        Some(VerifyError::Unexpected(_)) => false,
+        Some(_) => true,
+        None => status.code() == Code::FailedPrecondition,
     }
 }
 

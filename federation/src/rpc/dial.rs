@@ -4,7 +4,8 @@
 //! until it is removed as a replica, which is how the peer learns of the change. The peer cannot call back.
 //!
 //! A channel connects on first use, and reconnects after a failure. The server must authenticate as the intended
-//! gateway; any other gateway, even of the same cluster, is rejected.
+//! gateway; any other gateway, even of the same cluster, is rejected. While a peer keeps refusing, most calls fail
+//! without a connection (`refusal`).
 //!
 //! The gateways of a cluster may share the address of a load balancer. If the wrong gateway answers, the dialer
 //! connects again with an SNI that names the right one, and the gateway that accepts this connection forwards it.
@@ -36,7 +37,8 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::link::{Monitor, MonitoredConnection, PING_DELAY, PeerLink};
-use super::peer::PeerAddress;
+use super::peer::{GatewayKey, PeerAddress};
+use super::refusal::{Refusals, Target, UnconfirmedStream};
 use super::route::{Connect, DialRoute, Wire};
 use super::serve::GATEWAY_WINDOW;
 
@@ -63,8 +65,6 @@ struct AddressOverrides {
     announced: Arc<Mutex<HashMap<GatewayKey, Announcement>>>,
 }
 
-type GatewayKey = (ClusterName, Label);
-
 struct Announcement {
     address: SocketAddr,
     at: Instant,
@@ -75,7 +75,7 @@ impl AddressOverrides {
         let own = self.siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
         let internal = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
         let all = self.announced.lock();
-        let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()));
+        let known = all.get(&peer.key());
         let announced = known.filter(|known| known.at.elapsed() < ANNOUNCEMENT_TTL).map(|known| known.address);
         internal.or(announced).unwrap_or(peer.east_west)
     }
@@ -98,6 +98,7 @@ struct ChannelConnector {
     identity: LiveIdentity,
     connect: Connect,
     addresses: AddressOverrides,
+    refusals: Refusals,
 }
 
 /// Opens and keeps channels to gateways.
@@ -112,7 +113,13 @@ impl Dialer {
     /// A dialer that presents `identity` to peers in `federation`.
     #[must_use]
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
-        let connector = ChannelConnector { federation, identity, connect, addresses: AddressOverrides::default() };
+        let connector = ChannelConnector {
+            federation,
+            identity,
+            connect,
+            addresses: AddressOverrides::default(),
+            refusals: Refusals::default(),
+        };
         Self { connector, links: Arc::default(), routes: Arc::default() }
     }
 
@@ -136,6 +143,21 @@ impl Dialer {
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
 
+    pub(crate) fn refusals(&self) -> &Refusals {
+        &self.connector.refusals
+    }
+
+    /// Forgets all refusals, and retries the peers that were waiting for their turn.
+    pub(crate) fn retry_refused_peers(&self) {
+        let peers = self.refusals().forget();
+        let links = self.links.lock();
+        // Sorted, so that a simulation replays.
+        let waiting: BTreeMap<_, _> = links.iter().filter(|(peer, _)| peers.contains(&peer.key())).collect();
+        for link in waiting.values() {
+            link.interrupt_backoffs();
+        }
+    }
+
     /// Returns the address to dial while no route is set. In order of preference: the gateway's cluster-internal
     /// address, its announced address, or the address in `peer`.
     #[must_use]
@@ -147,7 +169,7 @@ impl Dialer {
     /// these channels fail.
     pub fn set_route(&self, peer: &PeerAddress, route: Option<DialRoute>) {
         if self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some()) {
-            self.link(peer).wake();
+            self.link(peer).interrupt_backoffs();
         }
     }
 
@@ -180,20 +202,22 @@ impl Dialer {
         links.entry(peer.clone()).or_insert_with(|| self.new_link(peer, self.route_of(peer).subscribe())).clone()
     }
 
-    /// Returns an unshared channel to a gateway, with flow-control windows sized for bulk transfers.
+    /// Returns an unshared channel to a gateway, with flow-control windows sized for bulk transfers. It dials even a
+    /// peer that keeps refusing, because an operator waits for the result.
     #[must_use]
     pub fn dedicated_channel(&self, peer: &PeerAddress) -> Channel {
         let endpoint = keep_alive_endpoint().initial_stream_window_size(GATEWAY_WINDOW);
         let endpoint = endpoint.initial_connection_window_size(GATEWAY_WINDOW);
         let monitor = Monitor::for_dedicated_channel(self.link(peer).round_trip());
-        self.connector.open_channel(&endpoint, peer, monitor, self.route_of(peer).subscribe())
+        let connector = ChannelConnector { refusals: Refusals::default(), ..self.connector.clone() };
+        connector.open_channel(&endpoint, peer, monitor, self.route_of(peer).subscribe())
     }
 
     fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<DialRoute>>) -> PeerLink {
         let seed = score(self.connector.identity.id(), peer);
         let connector = self.connector.clone();
         let peer = peer.clone();
-        PeerLink::new(seed, self.connector.identity.clone(), move |monitor| {
+        PeerLink::new(seed, self.connector.identity.clone(), peer.key(), self.refusals().clone(), move |monitor| {
             connector.open_channel(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
         })
     }
@@ -204,7 +228,7 @@ impl Dialer {
         if routes.len() >= CHANNELS_MAX {
             routes.retain(|_, route| !route.is_closed());
         }
-        routes.entry((peer.cluster.clone(), peer.gateway.clone())).or_default().clone()
+        routes.entry(peer.key()).or_default().clone()
     }
 }
 
@@ -220,33 +244,61 @@ impl ChannelConnector {
         let meant = SpiffeId::gateway(domain.clone(), peer.gateway.clone());
         let expected: Expected = Arc::new(move |id: &SpiffeId| *id == meant);
         let tls = self.identity.client_config(expected, &[ALPN_H2]);
-        let shared = domain.gateway_sni();
-        let named = domain.gateway_sni_of(&peer.gateway);
+        let shared_sni = domain.gateway_sni();
+        let named_sni = domain.gateway_sni_of(&peer.gateway);
+        let key = peer.key();
 
         let peer = peer.clone();
         let addresses = self.addresses.clone();
         let connect = self.connect.clone();
         let default_route = Box::new(move || DialRoute::new(connect.clone(), addresses.address_of(&peer)));
-        let opener = Arc::new(Opener { default_route, route, relayed_sni: Some(named.clone()), tls, monitor });
-        let shares_address = Arc::new(AtomicBool::new(false));
+        let gateway = Arc::new(GatewayOpener {
+            opener: Opener { default_route, route, relayed_sni: Some(named_sni.clone()), tls, monitor },
+            peer: key,
+            shared_sni,
+            named_sni,
+            shares_address: AtomicBool::new(false),
+            refusals: self.refusals.clone(),
+        });
         lazy_channel(endpoint, move || {
-            let opener = opener.clone();
-            let shares_address = shares_address.clone();
-            let shared = shared.clone();
-            let named = named.clone();
-            async move {
-                if !shares_address.load(Ordering::Relaxed) {
-                    let opened = opener.open_connection(shared).await;
-                    let verdict = opened.as_ref().err().and_then(|error| VerifyError::find_in(error));
-                    if !matches!(verdict, Some(VerifyError::Unexpected(_))) {
-                        return opened;
-                    }
-                }
-                let opened = opener.open_connection(named).await;
-                shares_address.store(opened.is_ok(), Ordering::Relaxed);
-                opened
-            }
+            let gateway = Arc::clone(&gateway);
+            async move { gateway.open_unless_refused().await }
         })
+    }
+}
+
+/// Opens the connections of a channel to one gateway.
+struct GatewayOpener {
+    opener: Opener,
+    peer: GatewayKey,
+    /// The SNI of all gateways of the peer's cluster.
+    shared_sni: String,
+    named_sni: String,
+    /// Whether another gateway has answered at the peer's address, and has forwarded `named_sni`.
+    shares_address: AtomicBool,
+    refusals: Refusals,
+}
+
+impl GatewayOpener {
+    async fn open_unless_refused(&self) -> io::Result<UnconfirmedStream<MonitoredConnection>> {
+        let route = self.opener.route.borrow().clone();
+        let DialRoute { host, is_relayed, .. } = route.unwrap_or_else(|| (self.opener.default_route)());
+        let target = Target::Gateway { peer: self.peer.clone(), host, is_relayed };
+        let opened = self.refusals.dial(target, Box::pin(self.open())).await;
+        opened.inspect_err(|_| self.opener.monitor.record_failure())
+    }
+
+    async fn open(&self) -> io::Result<MonitoredConnection> {
+        if !self.shares_address.load(Ordering::Relaxed) {
+            let opened = self.opener.open_connection(self.shared_sni.clone()).await;
+            let verdict = opened.as_ref().err().and_then(|error| VerifyError::find_in(error));
+            if !matches!(verdict, Some(VerifyError::Unexpected(_))) {
+                return opened;
+            }
+        }
+        let opened = self.opener.open_connection(self.named_sni.clone()).await;
+        self.shares_address.store(opened.is_ok(), Ordering::Relaxed);
+        opened
     }
 }
 
@@ -345,9 +397,10 @@ pub fn root_cause(status: &Status) -> String {
 }
 
 /// A channel that calls `open` on first use and after every connection failure.
-fn lazy_channel<F>(endpoint: &Endpoint, open: impl Fn() -> F + Send + 'static) -> Channel
+fn lazy_channel<W, F>(endpoint: &Endpoint, open: impl Fn() -> F + Send + 'static) -> Channel
 where
-    F: Future<Output = io::Result<MonitoredConnection>> + Send + 'static,
+    W: Wire + 'static,
+    F: Future<Output = io::Result<W>> + Send + 'static,
 {
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let opening = open();

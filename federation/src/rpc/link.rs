@@ -28,6 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::peer::GatewayKey;
+use super::refusal::Refusals;
 use super::route::Wire;
 
 /// The heartbeat interval while no calls depend on a link. Many NATs and load balancers drop an idle flow after 30 or
@@ -69,6 +71,8 @@ pub struct PeerLink {
     /// The identity's number of renewals when the channel was last used.
     renewals: Arc<AtomicU64>,
     open: Arc<dyn Fn(Monitor) -> Channel + Send + Sync>,
+    peer: Arc<GatewayKey>,
+    refusals: Refusals,
 }
 
 type ChannelSlot = Mutex<Option<Channel>>;
@@ -113,6 +117,8 @@ impl PeerLink {
     pub(super) fn new(
         seed: u64,
         identity: LiveIdentity,
+        peer: GatewayKey,
+        refusals: Refusals,
         open: impl Fn(Monitor) -> Channel + Send + Sync + 'static,
     ) -> Self {
         Self {
@@ -121,6 +127,8 @@ impl PeerLink {
             identity,
             renewals: Arc::default(),
             open: Arc::new(open),
+            peer: Arc::new(peer),
+            refusals,
         }
     }
 
@@ -174,8 +182,15 @@ impl PeerLink {
     }
 
     /// Signals that the peer may have gone down or recovered. Checks the connection's liveness, and interrupts every
-    /// [`LinkBackoff`].
+    /// [`LinkBackoff`]. A peer that keeps refusing this gateway is dialed once more, so only news about the peer may
+    /// cause this call, and no timer.
     pub fn wake(&self) {
+        self.refusals.record_sign_of_life(&self.peer);
+        self.interrupt_backoffs();
+    }
+
+    /// Like [`wake`](Self::wake), for a change on this side, which does not end the wait for a refusing peer.
+    pub(super) fn interrupt_backoffs(&self) {
         self.check_liveness();
         self.shared.wakes.send_replace(());
     }
@@ -183,7 +198,7 @@ impl PeerLink {
     /// Sets whether calls or votes depend on the link.
     pub fn set_urgent(&self, is_urgent: bool) {
         if !std::mem::replace(&mut self.shared.state.lock().is_urgent, is_urgent) && is_urgent {
-            self.wake();
+            self.interrupt_backoffs();
         }
     }
 
@@ -452,7 +467,9 @@ mod tests {
     use super::*;
 
     fn link() -> PeerLink {
-        PeerLink::new(1, LiveIdentity::new(), |_| Endpoint::from_static("http://gateway").connect_lazy())
+        let peer = ("us-west".parse().expect("valid"), "gw-1".parse().expect("valid"));
+        let open = |_| Endpoint::from_static("http://gateway").connect_lazy();
+        PeerLink::new(1, LiveIdentity::new(), peer, Refusals::default(), open)
     }
 
     #[tokio::test(start_paused = true)]

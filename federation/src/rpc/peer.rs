@@ -29,6 +29,15 @@ pub struct PeerAddress {
     pub east_west: SocketAddr,
 }
 
+/// A gateway's cluster and name, which outlast a change of its address.
+pub(crate) type GatewayKey = (ClusterName, Label);
+
+impl PeerAddress {
+    pub(crate) fn key(&self) -> GatewayKey {
+        (self.cluster.clone(), self.gateway.clone())
+    }
+}
+
 impl From<&isthmus_model::registry::node::NodeRecord> for PeerAddress {
     fn from(node: &isthmus_model::registry::node::NodeRecord) -> Self {
         Self { cluster: node.cluster.clone(), gateway: node.gateway.clone(), east_west: node.east_west }
