@@ -1,5 +1,6 @@
-//! General-purpose value types: bytes, digests, timestamps, round-trip times, and maps.
+//! General-purpose value types: backoffs, bytes, digests, timestamps, round-trip times, and maps.
 
+pub mod backoff;
 pub mod blob;
 pub mod digest;
 pub mod freshness;
