@@ -14,6 +14,7 @@ use anyhow::Context;
 use isthmus_identity::tls::{IstioCredentials, istio_csr, server_name, server_tls_config};
 use isthmus_identity::{PrivateKey, clock};
 use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_settings::istio::{IstioConfig, ROOTS_FILE, TOKEN_FILE, TRUST_DOMAIN};
 use isthmus_wire::istio_ca::IstioCertificateRequest;
 use isthmus_wire::istio_ca::istio_certificate_service_client::IstioCertificateServiceClient;
@@ -32,8 +33,8 @@ use crate::net::tcp::TcpStream;
 
 /// The timeout of a request, with its connection.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// The pause after the first failure. It doubles up to [`LOOK_EVERY`].
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The backoff after a failed request.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(500), LOOK_EVERY);
 /// The interval at which [`ROOTS_FILE`] is read. When it changes, Istio rotates its root, and the certificate is
 /// renewed.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
@@ -100,7 +101,7 @@ impl Istiod {
 
 async fn keep_certificate_renewed(config: IstioConfig, state: watch::Sender<IstiodState>, expiry_gauge: Gauge) {
     let read_roots = || std::fs::read_to_string(config.directory.join(ROOTS_FILE));
-    let mut pause = RETRY_AFTER;
+    let mut pause = RETRY_BACKOFF.min;
     loop {
         let roots = read_roots();
         let credentials = match request_certificate(&config, &roots).await {
@@ -112,7 +113,7 @@ async fn keep_certificate_renewed(config: IstioConfig, state: watch::Sender<Isti
                     state.send_modify(|state| state.failure = Some((failure, Instant::now())));
                 }
                 clock::pause(pause).await;
-                pause = LOOK_EVERY.min(2 * pause);
+                pause = RETRY_BACKOFF.delay_after(pause);
                 continue;
             }
         };
@@ -122,8 +123,8 @@ async fn keep_certificate_renewed(config: IstioConfig, state: watch::Sender<Isti
         expiry_gauge.set(end.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed()));
         tracing::info!(valid_secs = left.as_secs(), "got a certificate from istiod");
         state.send_replace(IstiodState { credentials: Some(credentials), failure: None });
-        pause = RETRY_AFTER;
-        let due = now + RETRY_AFTER.max(left / 2);
+        pause = RETRY_BACKOFF.min;
+        let due = now + RETRY_BACKOFF.min.max(left / 2);
         while let Ok(wait) = due.duration_since(SystemTime::now())
             && read_roots().ok().as_ref() == roots.as_ref().ok()
         {

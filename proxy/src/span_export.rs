@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Limited};
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::rules::http::RouteBackend;
 use isthmus_model::rules::telemetry::Collector;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::view::Extent;
 use isthmus_wire::otlp::{ExportTraceServiceRequest, InstrumentationScope, Resource, ResourceSpans, ScopeSpans};
 use prost::Message;
@@ -30,9 +31,8 @@ const B3: HeaderName = HeaderName::from_static("b3");
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The maximum size of the collector's response body, in bytes.
 const ANSWER_LEN_MAX: usize = 64 * 1024;
-/// The pause after a failure, doubled with each further one.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The backoff after a failed export.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
 /// The timeout for flushing the remaining spans at shutdown.
 const LAST_WITHIN: Duration = Duration::from_secs(2);
 
@@ -55,14 +55,14 @@ impl DataPlane {
     pub async fn export_spans(&self, ended: impl Future<Output = ()>) {
         let spans = self.telemetry().spans();
         let mut batch = Vec::new();
-        let mut pause = PAUSE_MIN;
+        let mut pause = RETRY_BACKOFF.min;
         let exporting = async {
             loop {
                 if batch.is_empty() {
                     batch = spans.batch().await;
                 }
                 match export_batch(self, &batch).await {
-                    Ok(()) => pause = PAUSE_MIN,
+                    Ok(()) => pause = RETRY_BACKOFF.min,
                     Err(SpanExportError::Never(error)) => {
                         tracing::debug!(error, spans = batch.len(), "the collector refuses spans");
                         spans.refused(batch.len());
@@ -70,7 +70,7 @@ impl DataPlane {
                     Err(SpanExportError::Later(error)) => {
                         tracing::debug!(error, spans = batch.len(), "the collector does not take spans");
                         sleep(pause).await;
-                        pause = (pause * 2).min(PAUSE_MAX);
+                        pause = RETRY_BACKOFF.delay_after(pause);
                         continue;
                     }
                 }

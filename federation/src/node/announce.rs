@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isthmus_model::registry::trust::Custody;
+use isthmus_model::value::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::NodeContext;
@@ -13,8 +14,8 @@ use crate::raft::status::{RegistryStatus, Role};
 
 /// The pause between two announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum backoff between announcements that have no effect.
-const ANNOUNCE_INTERVAL_MAX: Duration = Duration::from_secs(20);
+/// The backoff between announcements that have no effect.
+const ANNOUNCE_BACKOFF: Backoff = Backoff { min: ANNOUNCE_INTERVAL, max: Duration::from_secs(20), divisor: 4 };
 
 /// How many heartbeats a vote handover waits for the leader to start changing the voters.
 const HANDOVER_START_HEARTBEATS: u32 = 3;
@@ -33,14 +34,10 @@ pub(super) async fn repeat_announcements(context: Arc<NodeContext>) {
         }
         if due_at <= Instant::now() || context.is_stopping.load(Ordering::Relaxed) {
             announce_to_peers(&context).await;
-            due_at = Instant::now() + backoff_since(unchanged.1);
+            due_at = Instant::now() + ANNOUNCE_BACKOFF.delay(unchanged.1.elapsed());
         }
         sleep(ANNOUNCE_INTERVAL).await;
     }
-}
-
-fn backoff_since(first: Instant) -> Duration {
-    (first.elapsed() / 4).clamp(ANNOUNCE_INTERVAL, ANNOUNCE_INTERVAL_MAX)
 }
 
 /// Prompts the leader to resume heartbeats to this learner, in case it has backed off. Sends a `Greeting` to the last
@@ -59,7 +56,8 @@ pub(super) async fn ask_for_heartbeats(context: Arc<NodeContext>) {
         loop {
             let voters = status.borrow().voters.clone();
             context.greet_members(|id, _| voters.contains(&id)).await;
-            if timeout(backoff_since(began), status.wait_for(|status| !is_left_out(status))).await.is_ok() {
+            let delay = ANNOUNCE_BACKOFF.delay(began.elapsed());
+            if timeout(delay, status.wait_for(|status| !is_left_out(status))).await.is_ok() {
                 break;
             }
         }

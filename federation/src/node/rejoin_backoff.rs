@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::backoff::Backoff;
 use tokio::time::Instant;
 
-/// The backoff after a gateway's first rejoin. It doubles with each further rejoin.
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// The maximum backoff. At this rate, one gateway needs a week to fill the audit trail.
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// The backoff between a gateway's rejoins. At its maximum, one gateway needs a week to fill the audit trail.
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(500), Duration::from_secs(600));
 
 /// The time of the last rejoin and the current backoff, for each gateway that rejoined recently.
 #[derive(Default)]
@@ -27,8 +26,8 @@ impl RejoinBackoff {
 
     /// Records a rejoin of `node`, and drops the entries of gateways that have not rejoined for a long time.
     pub(super) fn record(&mut self, node: NodeId, now: Instant) {
-        self.0.retain(|_, (last, pause)| now < *last + 4 * *pause + BACKOFF_MAX);
-        let pause = self.0.get(&node).map_or(BACKOFF_MIN, |(_, pause)| (2 * *pause).min(BACKOFF_MAX));
+        self.0.retain(|_, (last, pause)| now < *last + 4 * *pause + BACKOFF.max);
+        let pause = self.0.get(&node).map_or(BACKOFF.min, |(_, pause)| BACKOFF.delay_after(*pause));
         self.0.insert(node, (now, pause));
     }
 }
@@ -54,6 +53,6 @@ mod tests {
 
         let next_day = now + Duration::from_secs(86_400);
         returns.record(1, next_day);
-        assert_eq!(returns.remaining_delay(1, next_day), Some(BACKOFF_MIN));
+        assert_eq!(returns.remaining_delay(1, next_day), Some(BACKOFF.min));
     }
 }

@@ -22,6 +22,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{self, NO_ADDRESS, NodeCertificates, NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::readmission_client::ReadmissionClient;
 use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsRequest};
@@ -43,10 +44,9 @@ use crate::rpc::route::Connect;
 const HOSTS_PER_ROUND: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// The initial delay between rounds of membership checks. It doubles up to the maximum, because all gateways run these
-/// checks when the quorum is lost. The maximum is also the time until a gateway notices that its fence was lifted.
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The delay between rounds of membership checks. It grows, because all gateways run these checks when the quorum is
+/// lost. The maximum is also the time until a gateway notices that its fence was lifted.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
 /// The interval between membership checks on a healthy gateway. They are needed because a takeover may have superseded
 /// the quorum that the gateway follows.
 const IDLE_INQUIRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -107,7 +107,7 @@ struct ReadmissionPeer {
 impl MembershipChecker<'_> {
     pub(super) async fn run(self) {
         let mut status = self.handle.status();
-        let mut pause = RETRY_DELAY_MIN;
+        let mut pause = RETRY_BACKOFF.min;
         // Bound the wait: a gateway that stopped right after joining may never receive the registry.
         let _ =
             timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates_node(self.node)))
@@ -123,7 +123,7 @@ impl MembershipChecker<'_> {
             }
             self.standing.send_replace(after);
             if problem.is_none() && status.borrow().stale_since.is_none() {
-                pause = RETRY_DELAY_MIN;
+                pause = RETRY_BACKOFF.min;
                 tokio::select! {
                     _ = status.wait_for(|status| status.stale_since.is_some()) => {}
                     () = clock::pause(IDLE_INQUIRY_INTERVAL) => {}
@@ -135,7 +135,7 @@ impl MembershipChecker<'_> {
                 _ = status.wait_for(|status| was_stale && status.stale_since.is_none()) => {}
                 () = clock::pause(pause) => {}
             }
-            pause = RETRY_DELAY_MAX.min(2 * pause);
+            pause = RETRY_BACKOFF.delay_after(pause);
         }
     }
 

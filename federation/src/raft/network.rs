@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{Acknowledged, RaftMessage, SnapshotPiece};
 use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
@@ -42,12 +43,12 @@ use crate::rpc::peer::{RaftPeer, peer_name};
 pub const MESSAGE_LEN_MAX: usize = 8 << 20;
 /// Backoff for an unreachable replica. Short, so that a returning replica catches up soon.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
-/// The maximum backoff for a learner. The Raft library reads the missing entries for every attempt, even a deferred
-/// attempt.
-const LEARNER_PAUSE_MAX: Duration = Duration::from_secs(1);
+const VOTER_BACKOFF: Backoff = Backoff { min: UNREACHABLE_PAUSE, max: UNREACHABLE_PAUSE, divisor: 1 };
+/// The backoff for a learner. The Raft library reads the missing entries for every attempt, even a deferred attempt.
+const LEARNER_BACKOFF: Backoff = Backoff { min: UNREACHABLE_PAUSE, max: Duration::from_secs(1), divisor: 8 };
+/// The backoff for a replica that refuses messages.
+const REFUSED_BACKOFF: Backoff = Backoff::doubling(UNREACHABLE_PAUSE, Duration::from_secs(5));
 
-/// The longest pause between messages to a replica that refuses them.
-const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The timeout for a snapshot chunk, which takes 2 s on a link of 1 Mbit/s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for the last chunk, after which the receiver verifies and installs the snapshot. On expiry, the request
@@ -473,14 +474,11 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
 
     fn backoff(&self) -> openraft::network::Backoff {
         let peer_state = self.peer_state.clone();
-        let most = if self.network.is_learner(self.id) { LEARNER_PAUSE_MAX } else { UNREACHABLE_PAUSE };
+        let unreachable = if self.network.is_learner(self.id) { LEARNER_BACKOFF } else { VOTER_BACKOFF };
         // The library takes one iterator at the first failure, and uses it until a message succeeds.
         let next = move |pause: &Duration| {
-            Some(if peer_state.is_refusing() {
-                (*pause * 2).min(REFUSED_PAUSE_MAX)
-            } else {
-                (*pause * 9 / 8).min(most)
-            })
+            let backoff = if peer_state.is_refusing() { REFUSED_BACKOFF } else { unreachable };
+            Some(backoff.delay_after(*pause))
         };
         openraft::network::Backoff::new(std::iter::successors(Some(UNREACHABLE_PAUSE), next))
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_identity::tls::CredentialsLease;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_runtime::delegate_write;
 use isthmus_wire::peer::Filler;
@@ -57,10 +58,9 @@ const ROUND_TRIPS_PER_CALL: u32 = 4;
 /// The minimum delay before a failed attempt is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The backoff as (divisor, maximum delay), for urgent and for idle links. The retry delay is the duration of the
-/// outage divided by the divisor.
-const URGENT_BACKOFF: (u32, Duration) = (32, Duration::from_secs(10));
-const IDLE_BACKOFF: (u32, Duration) = (4, Duration::from_secs(300));
+/// The backoff of a link on which calls or votes depend, and of any other.
+const URGENT_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: Duration::from_secs(10), divisor: 32 };
+const IDLE_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: Duration::from_secs(300), divisor: 4 };
 
 /// The link to one gateway. Clones share it.
 #[derive(Clone)]
@@ -284,9 +284,9 @@ impl LinkBackoff {
 
     /// Records a failure, and returns the pause before the next attempt.
     pub(crate) fn next_retry_delay(&mut self) -> Duration {
-        let (part, most) = if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF };
+        let backoff = if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF };
         let outage = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        self.link.jitter((outage / part).clamp(RETRY_DELAY_MIN, most))
+        self.link.jitter(backoff.delay(outage))
     }
 
     /// Whether the link was woken since the last call or pause.

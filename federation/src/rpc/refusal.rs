@@ -22,6 +22,7 @@ use isthmus_identity::VerifyError;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::NODES_MAX;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_runtime::delegate_write;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -35,9 +36,9 @@ use super::peer::GatewayKey;
 const GRACE: Duration = Duration::from_secs(30);
 /// The time between two attempts, for all lasting refusals together.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
-/// The longest pause for a single target. Its pause grows, because every member that watches a foreign address adds to
+/// The pause for a single target. It grows, because every member that watches a foreign address adds to
 /// the traffic there.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+const TARGET_BACKOFF: Backoff = Backoff { min: ATTEMPT_INTERVAL, max: Duration::from_secs(300), divisor: 2 };
 /// A target that no loop has asked for is forgotten after this time: twice the longest backoff of a link.
 const UNUSED_TTL: Duration = Duration::from_secs(600);
 /// The most targets that are recorded: a few addresses for each gateway. Further ones are not limited.
@@ -114,8 +115,7 @@ impl RefusedTarget {
     /// Whether its own pause is over. After a turn, it leaves one to each of the `waiting` targets, so that an eager
     /// loop cannot take them all.
     fn is_due(&self, waiting: u32, now: Instant) -> bool {
-        let outage = self.attempted_at - self.since;
-        let pause = (outage / 2).clamp(ATTEMPT_INTERVAL, RETRY_DELAY_MAX);
+        let pause = TARGET_BACKOFF.delay(self.attempted_at - self.since);
         let round = if self.has_had_turn { ATTEMPT_INTERVAL * waiting } else { Duration::ZERO };
         now >= self.attempted_at + pause.max(round)
     }

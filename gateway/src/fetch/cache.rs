@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use isthmus_model::name::Label;
 use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_runtime::fair_queue::FairQueue;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -15,9 +16,8 @@ use tokio::time::{Instant, sleep_until};
 use super::FetchError;
 use super::problems::FetchProblem;
 
-/// The first and the longest backoff after a failed fetch.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_LAST: Duration = Duration::from_secs(60);
+/// The backoff after a failed fetch.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
 /// The limit on concurrent fetches, each of which can hold a whole plug-in program in memory.
 const FETCHES: SharedLimit = SharedLimit { limit: 8, unit: "fetches at once" };
 
@@ -152,7 +152,7 @@ impl<T: Send + 'static> FetchCache<T> {
             }
             Err(error) => {
                 let last = entry.failed.as_ref().map(|(pause, _)| *pause);
-                let pause = last.map_or(RETRY_FIRST, |pause| (2 * pause).min(RETRY_LAST));
+                let pause = last.map_or(RETRY_BACKOFF.min, |pause| RETRY_BACKOFF.delay_after(pause));
                 entry.due = Some(Instant::now() + pause);
                 entry.failed = Some((pause, FetchProblem::from(&error)));
                 Some(error).filter(|_| last.is_none())

@@ -11,6 +11,7 @@ use isthmus_model::health::PeerTable;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::RouteKind;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::view::View;
 use isthmus_sources::SourceState;
 use k8s_openapi::api::core::v1::Service;
@@ -27,9 +28,8 @@ use crate::fetch::problems::FetchProblems;
 pub(super) const OWNER_SERVICE: &str = "isthmus";
 /// The time for which changes are batched.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// The backoff after the first failure, and its maximum.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The backoff after a failed write.
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(5));
 
 /// The inputs from which the objects are derived.
 #[derive(Clone)]
@@ -118,7 +118,7 @@ impl InPod {
 #[derive(Default)]
 pub(super) struct FailureBackoff {
     last: LastFailure,
-    count: u32,
+    last_pause: Duration,
 }
 
 impl FailureBackoff {
@@ -128,7 +128,7 @@ impl FailureBackoff {
         if self.last.is_new(&reason) {
             tracing::warn!(reason, "{what}; trying again");
         }
-        self.count = self.count.saturating_add(1);
-        RETRY_PAUSE.saturating_mul(self.count).min(RETRY_PAUSE_MAX)
+        self.last_pause = RETRY_BACKOFF.delay_after(self.last_pause);
+        self.last_pause
     }
 }

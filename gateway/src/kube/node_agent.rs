@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use isthmus_config::kube::{REDIRECTED_BY_NODE, SIDECAR_CONTAINER};
+use isthmus_model::value::backoff::Backoff;
 use isthmus_proxy::redirect::{self, RedirectArgs};
 use isthmus_sources::SIDECAR_LABEL;
 use k8s_openapi::api::core::v1::Pod;
@@ -24,10 +25,9 @@ use tokio::time::{Instant, timeout};
 use super::LastFailure;
 use super::inject::redirect::arguments;
 
-/// The bounds of the interval between scans for network namespaces. The interval is a tenth of the time since the last
-/// pod change, so a new pod is found quickly, and a pod that cannot start costs little.
-const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The interval between scans for network namespaces. It grows with the time since the last pod change, so a new pod is
+/// found quickly, and a pod that cannot start costs little.
+const SCAN_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(1), divisor: 10 };
 
 /// Serves the pods of `node` until the process is ended.
 ///
@@ -49,7 +49,7 @@ async fn serve(node: &str) -> anyhow::Result<()> {
     let mut failure = LastFailure::default();
     tracing::info!(node, "watching the node's pods");
     loop {
-        let pause = (changed.elapsed() / 10).clamp(SCAN_INTERVAL_MIN, SCAN_INTERVAL_MAX);
+        let pause = SCAN_BACKOFF.delay(changed.elapsed());
         if let Ok(Some(events)) = timeout(pause, events.next()).await {
             let mut errors = events.into_iter().filter_map(Result::err).map(|error| error.to_string());
             if let Some(error) = errors.find(|error| failure.is_new(error)) {

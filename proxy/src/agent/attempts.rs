@@ -5,12 +5,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use isthmus_model::value::backoff::Backoff;
+
 /// The maximum backoff before the first attempt after losing a gateway. It is short because the next gateway is
 /// probably up, and not zero because all sidecars of a lost gateway reconnect at once.
 pub const DELAY_MIN: Duration = Duration::from_millis(200);
 /// The maximum backoff, which bounds the time to notice that a gateway is back. It is no longer than a request waits
 /// for a missing part of the view.
 pub const DELAY_MAX: Duration = super::ANSWER_WITHIN;
+const BACKOFF: Backoff = Backoff::doubling(DELAY_MIN, DELAY_MAX);
 
 /// The maximum number of gateways to try: more than a cluster has.
 pub const GATEWAYS_MAX: usize = 32;
@@ -58,12 +61,14 @@ pub struct AttachAttempts {
     next: usize,
     /// Attempts since the last success.
     failed: u32,
+    /// The upper bound of the next backoff. Zero after a success.
+    delay_bound: Duration,
 }
 
 impl AttachAttempts {
     /// Starts with the first of `gateways`, which must not be empty.
     pub fn new(gateways: Vec<ControlAddr>) -> Self {
-        Self { configured: gateways.len(), gateways, next: 0, failed: 0 }
+        Self { configured: gateways.len(), gateways, next: 0, failed: 0, delay_bound: Duration::ZERO }
     }
 
     /// Replaces the learnt control ports of the local cluster's gateways. Does nothing with a control socket, which
@@ -90,6 +95,7 @@ impl AttachAttempts {
         let round = self.failed as usize / self.gateways.len();
         self.next = (self.next + 1) % self.gateways.len();
         self.failed = self.failed.saturating_add(1);
+        self.delay_bound = BACKOFF.delay_after(self.delay_bound);
         let proof = match gateway {
             ControlAddr::Socket(_) => AuthMethod::User,
             ControlAddr::Port(_) | ControlAddr::Host(_) if certified && round.is_multiple_of(2) => {
@@ -103,14 +109,13 @@ impl AttachAttempts {
     /// Records that the attempt succeeded, which resets the backoff.
     pub fn record_success(&mut self) {
         self.failed = 0;
+        self.delay_bound = Duration::ZERO;
     }
 
     /// Returns the backoff before the next attempt: a random time between half of a bound and the bound, which doubles
     /// with each failure.
     pub fn next_backoff(&self, random: u64) -> Duration {
-        let doublings = self.failed.saturating_sub(1).min(16);
-        let longest = DELAY_MIN.saturating_mul(1 << doublings).min(DELAY_MAX);
-        let half = longest / 2;
+        let half = self.delay_bound.max(BACKOFF.min) / 2;
         let span = u64::try_from(half.as_millis()).unwrap_or(u64::MAX);
         half + Duration::from_millis(random % (span + 1))
     }

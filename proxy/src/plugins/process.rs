@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_runtime::fair_queue::Ticket;
 use isthmus_wire::plugin::from_plugin::Message as FromPlugin;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
@@ -17,10 +18,8 @@ use super::link::PluginLink;
 use super::spawn::spawn;
 use super::{Launcher, Modules, PluginProcess, ProcessState, READY_WITHIN, memory};
 
-/// The first and the longest backoff before a restart. The backoff is reset after a process has run for longer than the
-/// longest.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_LAST: Duration = Duration::from_secs(30);
+/// The backoff before a restart. It is reset after a process has run for longer than its maximum.
+const RESTART_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(30));
 /// The time limit for a process to compile and start its plug-in. The largest ones take half a minute.
 const STARTS_WITHIN: Duration = Duration::from_secs(180);
 
@@ -31,7 +30,7 @@ pub(super) async fn keep(
     state: watch::Sender<ProcessState>,
     retired: CancellationToken,
 ) {
-    let mut pause = PAUSE_FIRST;
+    let mut pause = RESTART_BACKOFF.min;
     let mut module = None;
     while !retired.is_cancelled() {
         let began = Instant::now();
@@ -39,7 +38,7 @@ pub(super) async fn keep(
             None => match fetch_module(&*launcher.modules, &running).await {
                 Ok(fetched) => {
                     module = Some(fetched);
-                    pause = PAUSE_FIRST;
+                    pause = RESTART_BACKOFF.min;
                     continue;
                 }
                 Err(problem) => Err(problem),
@@ -53,8 +52,8 @@ pub(super) async fn keep(
                 }
             }
         };
-        if began.elapsed() > PAUSE_LAST {
-            pause = PAUSE_FIRST;
+        if began.elapsed() > RESTART_BACKOFF.max {
+            pause = RESTART_BACKOFF.min;
         }
         // Requests wait `READY_WITHIN` for a restart. With a longer backoff, the plug-in counts as failed instead.
         let ends_again = ended.is_ok() && !retired.is_cancelled() && pause > READY_WITHIN;
@@ -67,7 +66,7 @@ pub(super) async fn keep(
             state.send_replace(ProcessState::Failed(problem));
         }
         retired.run_until_cancelled(sleep(pause)).await;
-        pause = (2 * pause).min(PAUSE_LAST);
+        pause = RESTART_BACKOFF.delay_after(pause);
     }
 }
 

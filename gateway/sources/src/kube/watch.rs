@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use isthmus_model::name::Label;
+use isthmus_model::value::backoff::Backoff;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Object as KubeObject};
-use kube::runtime::utils::Backoff;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch};
 use kube::{Api, Client, Resource, ResourceExt};
@@ -58,10 +58,7 @@ pub struct Pauses {
     last: Option<(Instant, Duration)>,
 }
 
-/// The first backoff delay.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-/// The longest backoff delay.
-const PAUSE_MAX: Duration = Duration::from_millis(900);
+const WATCH_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_millis(900));
 /// A failure this long after the previous one starts a new outage, and resets the backoff.
 const OUTAGE_OVER_AFTER: Duration = Duration::from_secs(10);
 
@@ -71,13 +68,13 @@ impl Iterator for Pauses {
     fn next(&mut self) -> Option<Duration> {
         let now = Instant::now();
         let last = self.last.filter(|(at, _)| now.duration_since(*at) < OUTAGE_OVER_AFTER);
-        let pause = last.map_or(PAUSE_MIN, |(_, pause)| (2 * pause).min(PAUSE_MAX));
+        let pause = last.map_or(WATCH_BACKOFF.min, |(_, pause)| WATCH_BACKOFF.delay_after(pause));
         self.last = Some((now, pause));
         Some(pause)
     }
 }
 
-impl Backoff for Pauses {
+impl kube::runtime::utils::Backoff for Pauses {
     /// Does nothing, because it is called for every event, even the start of a list that then fails.
     fn reset(&mut self) {}
 }
@@ -227,16 +224,16 @@ impl KubeWatcher {
                     missing_since = None;
                     let outcome = follow(resource).await;
                     is_expected = true;
-                    (PAUSE_MAX, outcome)
+                    (WATCH_BACKOFF.max, outcome)
                 }
                 // An API server that has just started may not serve the kind yet.
                 Ok(None) if is_expected && missing_since.get_or_insert_with(Instant::now).elapsed() < MISSING_MAX => {
-                    (PAUSE_MAX, Ok(()))
+                    (WATCH_BACKOFF.max, Ok(()))
                 }
                 Ok(None) => (DISCOVER_EVERY, self.report_absent(watched).await),
                 Err(reason) => {
                     missing_since = None;
-                    (PAUSE_MAX, self.send(IndexUpdate::Failed(watched, Some(reason))).await)
+                    (WATCH_BACKOFF.max, self.send(IndexUpdate::Failed(watched, Some(reason))).await)
                 }
             };
             if outcome.is_err() {
