@@ -42,4 +42,4 @@ pub use raft::lineage::{BootstrapTrust, second_founding_message};
 pub use raft::propose::ProposeError;
 pub use raft::status::RegistryStatus;
 pub use raft::{clocks, protocol, replicas, snapshot, status, store};
-pub use rpc::{caller, dial, link, route, serve};
+pub use rpc::{caller, dial, link, route, serve, timers};

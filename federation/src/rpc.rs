@@ -1,6 +1,6 @@
 //! gRPC between gateways: [`serve`] accepts connections, [`dial`] opens them by a [`route`], [`caller`] identifies the
 //! caller, [`link`] monitors a connection, `refusal` limits the attempts that peers refuse, and [`peer`] has a
-//! gateway's address.
+//! gateway's address. [`timers`] is the table of their durations.
 
 pub mod caller;
 pub mod dial;
@@ -10,3 +10,4 @@ pub mod peer;
 pub(crate) mod refusal;
 pub mod route;
 pub mod serve;
+pub mod timers;

@@ -38,7 +38,7 @@ use isthmus_wire::peer::link_server::LinkServer;
 use isthmus_wire::peer::relay_server::RelayServer;
 use isthmus_wire::peer::sibling_server::SiblingServer;
 use path_discovery::PathComponents;
-use peer_tasks::start_peer_tasks;
+use peer_tasks::start_registry_tasks;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -49,8 +49,9 @@ use crate::catch_up::{CatchUp, Knowledge};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, EastWestTargets};
 use crate::kube::{InPod, LeaderInputs};
+use crate::links::DialBackReceiver;
 use crate::live::Live;
-use crate::paths::{DialBackReceiver, GatewayConnector, Outbound, PathTable, Relay, RelayService};
+use crate::paths::{GatewayConnector, Outbound, PathTable, Relay, RelayService};
 use crate::peers::{
     HealthReporter, HealthService, LinkService, OtherGateways, SiblingService, TrafficService, publish_demand,
 };
@@ -172,7 +173,9 @@ impl RunningGateway {
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, health, fetched) = watch_services(&config, pod.is_some(), &tasks, &shutdown).await?;
-        let (quotas, peers) = start_peer_tasks(&handle, member.node, (&config, &catalog, &paths), &tasks, &shutdown);
+        let quotas = Quotas::new(handle.status());
+        let (peer_table, peers) = watch::channel(Arc::default());
+        start_registry_tasks(&handle, member.node, (&config, &catalog, &peers), &tasks, &shutdown);
         let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
@@ -183,7 +186,7 @@ impl RunningGateway {
         let context = GatewayContext::new(config, plane, quotas, paths, tasks, shutdown);
         let bound = [east_west.local_addr(), control.local_addr()];
         let PathComponents { relay, dialed, outbound } =
-            context.start_path_discovery((&member, &handle), &peers, connector, bound, pod.as_ref())?;
+            context.start_path_discovery((&member, &handle), peer_table, connector, bound, pod.as_ref())?;
         let replicating = handle.clone();
         let state = AdminState {
             config: context.config.clone(),

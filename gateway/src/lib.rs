@@ -7,7 +7,8 @@
 //! | `catch_up`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
 //! | `ingress`, `probe`, `vips` | listeners for clients without a sidecar; checks of local endpoints |
 //! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
-//! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health streams |
+//! | `links` | whom this gateway watches, by which path, and whether they are up |
+//! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health reports |
 //! | `kube` | the work of a gateway in a pod |
 //! | `state` | the status and problems that operators see |
 //! | `backups`, `dashboard`, `events`, `explain`, `own_telemetry`, `telemetry` | readers of that state |
@@ -31,6 +32,7 @@ mod fixture;
 mod http_server;
 pub mod ingress;
 pub mod kube;
+mod links;
 pub mod live;
 mod own_telemetry;
 pub mod paths;

@@ -1,17 +1,12 @@
 //! The paths from this gateway to other gateways: direct, through an HTTP proxy, over a connection that the peer has
 //! opened (dial-back), or through a relay.
 //!
-//! `finder` collects the results of `probe` and `resolver` and the reports of other gateways, and
-//! [`isthmus_model::decision::paths`] selects the paths. The selection routes this gateway's gRPC channels, and gives
-//! data planes the addresses to dial. The finder also selects the gateways to watch
-//! ([`isthmus_model::decision::watches`]), because hubs are relays too. `watchers` tracks the gateways that watch this
-//! one, and `hub_reports` holds the hubs' reports about all other gateways.
+//! The state machine in `links` chooses among them, and publishes its choice in the [`PathTable`]. This module has the
+//! parts that carry connections: `connect` and `http_proxy` open them, `relay` joins them, and `outbound` forwards
+//! sidecars' sessions. `watchers` tracks the gateways that watch this one, `advertise` finds this gateway's own
+//! addresses, and `roles` confirms the roles of clusters that can be dialed.
 //!
-//! `attachments` keeps this gateway attached (`attach`) to the `relay` of other gateways. `outbound` forwards sidecars'
-//! sessions, `advertise` finds this gateway's own addresses, and `roles` confirms the roles of clusters that can be
-//! dialed.
-//!
-//! Raft and the health streams are unaware of paths. A relayed connection is made in three steps:
+//! A relayed connection is made in three steps:
 //!
 //! 1. The relay reads the caller's server name, and sends a ticket to an attached gateway of that cluster.
 //! 2. That gateway connects to the relay, with the ticket as the server name of a ClientHello. No handshake follows, so
@@ -22,44 +17,32 @@
 //! names gateways to dial.
 
 pub(crate) mod advertise;
-mod attach;
-mod attachments;
 mod connect;
-mod finder;
 mod http_proxy;
-mod hub_reports;
 mod outbound;
-mod peer;
-mod probe;
 mod relay;
-mod resolver;
 pub(crate) mod roles;
 mod settings;
-mod task;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use attach::{Attacher, DialBackReceiver};
-pub(crate) use connect::GatewayConnector;
-pub(crate) use finder::{FinderInputs, PathFinder};
+pub(crate) use connect::{GatewayConnector, resolve};
 use isthmus_model::decision::paths::{GatewayPath, Hop, Paths};
 use isthmus_model::decision::watches::WatchDemand;
-use isthmus_model::health::{DialTargets, ReachabilityReport, WatchTerms};
+use isthmus_model::health::{DialTargets, ReachabilityReport};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};
 use isthmus_settings::registry::GatewayAddresses;
-use isthmus_wire::health::summary::VerifiedSummary;
 pub(crate) use outbound::Outbound;
-use parking_lot::Mutex;
-pub(crate) use relay::{Relay, RelayHop, RelayService};
+pub(crate) use relay::{AttachedGateways, Relay, RelayHop, RelayService};
 pub(crate) use settings::PathSettings;
-use tokio::sync::{Notify, watch};
-pub(crate) use watchers::Watchers;
+use tokio::sync::watch;
+pub(crate) use watchers::{InboundStreams, WatcherStreams, Watchers};
 
-/// The results of path discovery, and the operator's address hints. Clones share the state.
+/// The chosen paths, and the requests that bear on them. Clones share the state.
 #[derive(Clone, Default)]
 pub struct PathTable(Arc<PathChannels>);
 
@@ -68,24 +51,19 @@ struct PathChannels {
     report: watch::Sender<Arc<PathReport>>,
     targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
     links: watch::Sender<Arc<ReachabilityReport>>,
-    sources: watch::Sender<Arc<BTreeMap<NodeId, HealthSource>>>,
-    demand: watch::Sender<Arc<WatchDemand>>,
+    requests: watch::Sender<PathRequests>,
     watchers: Watchers,
     addresses: watch::Sender<Option<GatewayAddresses>>,
-    /// Addresses supplied by an operator, queued for the path finder.
-    hints: Mutex<BTreeMap<ClusterName, Vec<HostPort>>>,
-    /// Whether this gateway is shutting down, so that sidecars must not reach other clusters through it.
-    is_withdrawn: watch::Sender<bool>,
-    /// Wakes the finder.
-    wake_finder: Arc<Notify>,
 }
 
-/// The source of another gateway's health: a direct stream, a hub's summary, or none.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HealthSource {
-    Stream(WatchTerms),
-    Hub(NodeId, Arc<VerifiedSummary>),
-    None,
+/// The needs of this gateway's data planes and operator.
+#[derive(Clone, Default)]
+pub(crate) struct PathRequests {
+    pub(crate) demand: Arc<WatchDemand>,
+    /// The addresses that an operator has named since the last decision.
+    pub(crate) hints: BTreeMap<ClusterName, Vec<HostPort>>,
+    /// Whether this gateway is shutting down, so that sidecars must not reach other clusters through it.
+    pub(crate) is_withdrawn: bool,
 }
 
 /// The paths to all other gateways, and this gateway's relay attachments.
@@ -142,9 +120,15 @@ impl PathTable {
         self.0.links.subscribe()
     }
 
-    /// Subscribes to the source of each other gateway's health: a stream or a hub.
-    pub(crate) fn sources(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, HealthSource>>> {
-        self.0.sources.subscribe()
+    pub(crate) fn publish(
+        &self,
+        report: PathReport,
+        reachability: ReachabilityReport,
+        targets: BTreeMap<NodeId, DialTargets>,
+    ) {
+        publish_if_changed(&self.0.report, report);
+        publish_if_changed(&self.0.links, reachability);
+        publish_if_changed(&self.0.targets, targets);
     }
 
     pub(crate) fn watchers(&self) -> &Watchers {
@@ -152,7 +136,11 @@ impl PathTable {
     }
 
     pub(crate) fn set_demand(&self, demand: WatchDemand) {
-        publish_if_changed(&self.0.demand, demand);
+        self.0.requests.send_if_modified(|requests| {
+            let is_changed = *requests.demand != demand;
+            requests.demand = Arc::new(demand);
+            is_changed
+        });
     }
 
     /// Watches the addresses at which data planes reach other gateways.
@@ -167,12 +155,21 @@ impl PathTable {
 
     /// Adds `hosts` to the addresses tried for each gateway of `cluster`, until that gateway's registry record changes.
     pub(crate) fn set_address_hints(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
-        self.0.hints.lock().insert(cluster, hosts);
-        self.0.wake_finder.notify_one();
+        self.0.requests.send_modify(|requests| drop(requests.hints.insert(cluster, hosts)));
     }
 
-    fn take_hints(&self) -> BTreeMap<ClusterName, Vec<HostPort>> {
-        std::mem::take(&mut self.0.hints.lock())
+    pub(crate) fn watch_requests(&self) -> watch::Receiver<PathRequests> {
+        self.0.requests.subscribe()
+    }
+
+    /// Returns the requests, and removes the hints from them.
+    pub(crate) fn take_requests(&self) -> PathRequests {
+        let mut taken = PathRequests::default();
+        self.0.requests.send_if_modified(|requests| {
+            taken = PathRequests { hints: std::mem::take(&mut requests.hints), ..requests.clone() };
+            false
+        });
+        taken
     }
 }
 

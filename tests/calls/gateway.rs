@@ -33,11 +33,9 @@ use tonic::service::Routes;
 use super::federation::fixed;
 use crate::control::ControlListener;
 use crate::east_west::{EastWestListener, EastWestTargets};
-use crate::paths::{
-    Attacher, DialBackReceiver, FinderInputs, GatewayConnector, Outbound, PathFinder, PathSettings, PathTable, Relay,
-    RelayService,
-};
-use crate::peers::{HealthReporter, HealthService, LinkService, PeerWatcher};
+use crate::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
+use crate::paths::{GatewayConnector, Outbound, PathSettings, PathTable, Relay, RelayService};
+use crate::peers::{HealthReporter, HealthService, LinkService};
 use crate::quotas::Quotas;
 use crate::sidecars::SidecarSources;
 
@@ -105,29 +103,21 @@ impl Gateway {
         let (table, peers) = watch::channel(Arc::default());
         let (attacher, dialed) = Attacher::new(dialer.clone(), connector.clone(), identity, shutdown.clone());
         let relay = Relay::new(true, registry.clone(), peers.clone(), &metrics());
-        let watcher = PeerWatcher {
+        let driver = LinkDriver::new(LinkDriverParts {
             own,
             cluster: config.cluster.clone(),
-            registry: registry.clone(),
-            dialer: dialer.clone(),
-            peer_protocols: Default::default(),
-            quotas: quotas.clone(),
-            table,
-        };
-        let inputs = FinderInputs {
-            own,
-            cluster: config.cluster.clone(),
+            settings: settings.clone(),
             data: DataDir::open(&member.data).expect("opens"),
+            inputs: InputChannels::new(registry.clone(), status, Default::default(), sources.clone(), &relay, &paths),
             dialer,
-            registry: registry.clone(),
-            status,
-            health: peers.clone(),
-            sources: sources.clone(),
-        };
-        let parts = (connector.clone(), relay.clone(), attacher);
-        let finder = PathFinder::new(inputs, settings.clone(), parts, paths.clone());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(finder.run()));
+            connector: connector.clone(),
+            relay: relay.clone(),
+            attacher,
+            quotas: quotas.clone(),
+            paths: paths.clone(),
+            table,
+        });
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(driver.run()));
         let known = (peers.clone(), paths.clone());
         let outbound = Outbound::new(&settings, sources.clone(), known, (connector, relay.clone()), &metrics());
         Self { peers, paths, relay, sources, member, quotas, dialed, outbound, shutdown }

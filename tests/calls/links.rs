@@ -109,13 +109,12 @@ async fn call_for_the_first_time(topology: &Arc<Topology>) {
 async fn restart_hub(topology: &Arc<Topology>) {
     let hub = topology.network.one_of(&VOTERS[..2]);
     let outage = Duration::from_millis(topology.network.one_of(&[500, 2_300, 30_000]));
-    let attached = topology.gateway(hub).relay.attached_gateways();
+    let is_attached = |guest: &NodeId| topology.gateway(hub).relay.watch_attachments().borrow().contains_key(guest);
+    let attached: Vec<NodeId> = GUESTS.into_iter().filter(is_attached).collect();
     topology.restart(hub, outage).await;
 
     let began = Instant::now();
-    let is_missing =
-        |guest: &NodeId| attached.contains(guest) && !topology.gateway(hub).relay.attached_gateways().contains(guest);
-    while let Some(guest) = GUESTS.into_iter().find(is_missing) {
+    while let Some(guest) = attached.iter().find(|guest| !is_attached(guest)) {
         if began.elapsed() > allow(topology, REATTACH_WITHIN) {
             return topology.oracle().violate(format!("{guest} has not attached itself to the restarted hub {hub}"));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use isthmus_federation::link::QUIET_HEARTBEAT;
+use isthmus_federation::timers::QUIET_HEARTBEAT;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_tests::wan::Fault;

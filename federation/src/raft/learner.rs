@@ -12,7 +12,8 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
 use super::types::{LogId, RegistryRaft};
-use crate::rpc::link::{LinkBackoff, PeerLink, QUIET_HEARTBEAT};
+use crate::rpc::link::{LinkBackoff, PeerLink};
+use crate::rpc::timers::QUIET_HEARTBEAT;
 
 /// The maximum backoff for an unresponsive learner. A learner that comes back notifies the voters, which ends the
 /// backoff.

@@ -35,8 +35,8 @@ use super::store::LogStore;
 use super::types::{Encoded, LogId, RegistryRaft};
 use super::writer::Suspension;
 use crate::rpc::dial::Dialer;
-use crate::rpc::link::QUIET_HEARTBEAT;
 use crate::rpc::peer::{RaftPeer, peer_name};
+use crate::rpc::timers::QUIET_HEARTBEAT;
 
 /// The largest Raft message in either direction: a batch of entries, which the store limits to fit, or a snapshot
 /// chunk.

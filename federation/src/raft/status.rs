@@ -25,8 +25,8 @@ use super::pace::AdaptiveTiming;
 use super::replicas::LogGrowth;
 use super::types::Raft;
 use crate::rpc::caller::CallerState;
-use crate::rpc::link::QUIET_HEARTBEAT;
 use crate::rpc::peer::RaftPeer;
+use crate::rpc::timers::QUIET_HEARTBEAT;
 
 /// How often the status is sampled. Staleness grows with time, not with events.
 const INTERVAL: Duration = Duration::from_millis(100);

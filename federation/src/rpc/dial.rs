@@ -16,7 +16,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use isthmus_identity::tls::AbortableStream;
@@ -36,20 +35,16 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::link::{Monitor, MonitoredConnection, PING_DELAY, PeerLink};
+use super::link::{Monitor, MonitoredConnection, PeerLink};
 use super::peer::{GatewayKey, PeerAddress};
 use super::refusal::{Refusals, Target, UnconfirmedStream};
 use super::route::{Connect, DialRoute, Wire};
 use super::serve::GATEWAY_WINDOW;
+use super::timers::{ANNOUNCEMENT_TTL, KEEP_ALIVE_TIMEOUT, PING_DELAY};
 
-/// The timeout of an HTTP/2 ping while other bytes still arrive. [`MonitoredConnection`] closes a connection that
-/// receives nothing much sooner.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
-/// How long a peer's announced address is used. The peer repeats the announcement until the registry has the address.
-const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
 

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_identity::tls::CredentialsLease;
-use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_runtime::delegate_write;
 use isthmus_wire::peer::Filler;
@@ -32,35 +31,10 @@ use tonic::{Code, Status};
 use super::peer::GatewayKey;
 use super::refusal::Refusals;
 use super::route::Wire;
-
-/// The heartbeat interval while no calls depend on a link. Many NATs and load balancers drop an idle flow after 30 or
-/// 60 s.
-pub const QUIET_HEARTBEAT: Duration = Duration::from_secs(15);
-
-/// How long a caller waits without receiving any bytes before the peer is pinged.
-pub(super) const PING_DELAY: Duration = Duration::from_secs(1);
-
-/// The minimum timeout of a ping. It can be short, because reconnecting is cheap and failed calls are retried.
-const PING_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-
-/// The ping timeout as a multiple of the link's hedge delay, which is twice its slowest measured round trip.
-const PING_TIMEOUT_FACTOR: u32 = 4;
-
-/// The time after which an unused connection is closed: twice the heartbeat interval of an idle link.
-const IDLE_TIMEOUT: Duration = QUIET_HEARTBEAT.saturating_mul(2);
-
-/// How long calls in flight may continue after `IDLE_TIMEOUT`. The slowest call waits for a snapshot to be installed.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// The round trips that a call may need: TCP, TLS, the call itself, and a lost packet.
-const ROUND_TRIPS_PER_CALL: u32 = 4;
-
-/// The minimum delay before a failed attempt is retried.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-
-/// The backoff of a link on which calls or votes depend, and of any other.
-const URGENT_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: Duration::from_secs(10), divisor: 32 };
-const IDLE_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: Duration::from_secs(300), divisor: 4 };
+use super::timers::{
+    DRAIN_TIMEOUT, IDLE_BACKOFF, IDLE_TIMEOUT, PING_DELAY, PING_TIMEOUT_FACTOR, PING_TIMEOUT_MIN, RETRY_DELAY_MIN,
+    ROUND_TRIPS_PER_CALL, URGENT_BACKOFF,
+};
 
 /// The link to one gateway. Clones share it.
 #[derive(Clone)]
@@ -465,6 +439,7 @@ mod tests {
     use tonic::transport::Endpoint;
 
     use super::*;
+    use crate::rpc::timers::QUIET_HEARTBEAT;
 
     fn link() -> PeerLink {
         let peer = ("us-west".parse().expect("valid"), "gw-1".parse().expect("valid"));

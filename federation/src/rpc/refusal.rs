@@ -7,9 +7,9 @@
 //! | state of a [`Target`] | a connection attempt |
 //! | --- | --- |
 //! | accepts, or is unreachable | is made |
-//! | has refused for less than [`GRACE`] | is made |
+//! | has refused for less than [`REFUSAL_GRACE`] | is made |
 //! | has refused for longer | waits for its turn, or a sign of life; fails with the last reason meanwhile |
-//! | has not accepted, and this gateway has been excluded for [`GRACE`] | waits for its turn |
+//! | has not accepted, and this gateway has been excluded for [`REFUSAL_GRACE`] | waits for its turn |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,7 +22,6 @@ use isthmus_identity::VerifyError;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::NODES_MAX;
-use isthmus_model::value::backoff::Backoff;
 use isthmus_runtime::delegate_write;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,17 +29,8 @@ use tokio::time::Instant;
 use tokio_rustls::rustls;
 
 use super::peer::GatewayKey;
+use super::timers::{REFUSAL_GRACE, REFUSAL_TTL, REFUSED_ATTEMPT_INTERVAL, REFUSED_TARGET_BACKOFF};
 
-/// How long a refusal counts as passing. A renewal, a step of a root rotation, or a replica that catches up takes
-/// seconds.
-const GRACE: Duration = Duration::from_secs(30);
-/// The time between two attempts, for all lasting refusals together.
-const ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause for a single target. It grows, because every member that watches a foreign address adds to
-/// the traffic there.
-const TARGET_BACKOFF: Backoff = Backoff { min: ATTEMPT_INTERVAL, max: Duration::from_secs(300), divisor: 2 };
-/// A target that no loop has asked for is forgotten after this time: twice the longest backoff of a link.
-const UNUSED_TTL: Duration = Duration::from_secs(600);
 /// The most targets that are recorded: a few addresses for each gateway. Further ones are not limited.
 const TARGETS_MAX: usize = 8 * NODES_MAX;
 
@@ -90,7 +80,7 @@ struct Exclusion {
 
 struct RefusedTarget {
     since: Instant,
-    /// Whether it has refused an attempt after [`GRACE`].
+    /// Whether it has refused an attempt after [`REFUSAL_GRACE`].
     is_lasting: bool,
     reason: String,
     attempted_at: Instant,
@@ -115,8 +105,8 @@ impl RefusedTarget {
     /// Whether its own pause is over. After a turn, it leaves one to each of the `waiting` targets, so that an eager
     /// loop cannot take them all.
     fn is_due(&self, waiting: u32, now: Instant) -> bool {
-        let pause = TARGET_BACKOFF.delay(self.attempted_at - self.since);
-        let round = if self.has_had_turn { ATTEMPT_INTERVAL * waiting } else { Duration::ZERO };
+        let pause = REFUSED_TARGET_BACKOFF.delay(self.attempted_at - self.since);
+        let round = if self.has_had_turn { REFUSED_ATTEMPT_INTERVAL * waiting } else { Duration::ZERO };
         now >= self.attempted_at + pause.max(round)
     }
 }
@@ -126,7 +116,7 @@ impl RefusalTable {
     fn is_excluded_by(&self, target: &Target, now: Instant) -> bool {
         let Some(exclusion) = &self.exclusion else { return false };
         let Some(peer) = target.peer() else { return false };
-        now >= exclusion.since + GRACE && peer.0 != exclusion.cluster && !self.accepting.contains(peer)
+        now >= exclusion.since + REFUSAL_GRACE && peer.0 != exclusion.cluster && !self.accepting.contains(peer)
     }
 
     fn entry(&mut self, target: &Target, reason: &str, now: Instant) -> Option<&mut RefusedTarget> {
@@ -137,7 +127,7 @@ impl RefusalTable {
     }
 
     fn admit(&mut self, target: &Target, now: Instant) -> Result<(), String> {
-        self.targets.retain(|_, refused| now < refused.asked_at + UNUSED_TTL);
+        self.targets.retain(|_, refused| now < refused.asked_at + REFUSAL_TTL);
         if self.is_excluded_by(target, now)
             && let Some(refused) = self.entry(target, EXCLUDED, now)
         {
@@ -152,7 +142,7 @@ impl RefusalTable {
 
         let has_sign_of_life = std::mem::take(&mut refused.has_sign_of_life);
         if refused.is_lasting && !has_sign_of_life {
-            let is_turn_free = self.attempted_at.is_none_or(|at| now >= at + ATTEMPT_INTERVAL);
+            let is_turn_free = self.attempted_at.is_none_or(|at| now >= at + REFUSED_ATTEMPT_INTERVAL);
             if !is_turn_free || !refused.is_due(waiting, now) {
                 return Err(refused.reason.clone());
             }
@@ -191,7 +181,7 @@ impl Refusals {
 
         let Some(refused) = table.entry(target, reason, now) else { return };
         reason.clone_into(&mut refused.reason);
-        if !refused.is_lasting && now >= refused.since + GRACE {
+        if !refused.is_lasting && now >= refused.since + REFUSAL_GRACE {
             refused.is_lasting = true;
             tracing::info!(to = ?target, reason, "connections keep being refused; retrying them less often");
         }

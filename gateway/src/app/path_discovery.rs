@@ -1,6 +1,7 @@
-//! Starts path discovery and relaying between clusters.
+//! Starts the links to other gateways, and relaying between clusters.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use isthmus_federation::Handle;
 use isthmus_federation::member::EnrolledGateway;
@@ -8,12 +9,10 @@ use isthmus_model::health::PeerTable;
 use tokio::sync::watch;
 
 use super::GatewayContext;
-use super::inputs::SharedWatch;
 use crate::kube::InPod;
+use crate::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
 use crate::paths::advertise::{self, AdvertisedHosts};
-use crate::paths::{
-    Attacher, DialBackReceiver, FinderInputs, GatewayConnector, Outbound, PathFinder, PathSettings, Relay, roles,
-};
+use crate::paths::{GatewayConnector, Outbound, PathSettings, Relay, roles};
 
 /// The relay and forwarding components that the east-west and control listeners need.
 pub(super) struct PathComponents {
@@ -23,16 +22,18 @@ pub(super) struct PathComponents {
 }
 
 impl GatewayContext {
-    /// Starts path discovery. `east_west` and `control` are the bound addresses of those ports.
+    /// Starts the links, whose driver writes `table`. `east_west` and `control` are the bound addresses of those ports.
     pub(super) fn start_path_discovery(
         &self,
         (member, handle): (&EnrolledGateway, &Handle),
-        peers: &SharedWatch<PeerTable>,
+        table: watch::Sender<Arc<PeerTable>>,
         connector: GatewayConnector,
         [east_west, control]: [SocketAddr; 2],
         pod: Option<&InPod>,
     ) -> anyhow::Result<PathComponents> {
-        let (config, paths, metrics) = (&self.config, &self.paths, self.plane.metrics());
+        let Self { config, paths, .. } = self;
+        let metrics = self.plane.metrics();
+        let peers = table.subscribe();
         let settings = PathSettings::new(config, member.data.is_new_installation()?, control);
         let connector = if settings.indirect_by_default { connector } else { connector.without_environment_proxy() };
         let relay = Relay::new(config.east_west.relay, handle.registry(), peers.clone(), metrics);
@@ -46,18 +47,30 @@ impl GatewayContext {
             is_configured: config.advertise.is_some(),
             allows_loopback: connector.allows_loopback,
         };
-        let parts = (connector.clone(), relay.clone(), attacher);
-        let inputs = FinderInputs {
+
+        let protocols = handle.peer_protocols().clone();
+        let driver = LinkDriver::new(LinkDriverParts {
             own: member.node,
             cluster: member.name.cluster.clone(),
+            settings: settings.clone(),
             data: member.data.clone(),
+            inputs: InputChannels::new(
+                handle.registry(),
+                handle.status(),
+                protocols,
+                self.sources.clone(),
+                &relay,
+                paths,
+            ),
             dialer: handle.dialer().clone(),
-            registry: handle.registry(),
-            status: handle.status(),
-            health: peers.clone(),
-            sources: self.sources.clone(),
-        };
-        self.spawn(PathFinder::new(inputs, settings.clone(), parts, paths.clone()).run());
+            connector: connector.clone(),
+            relay: relay.clone(),
+            attacher,
+            quotas: self.quotas.clone(),
+            paths: paths.clone(),
+            table,
+        });
+        self.spawn(driver.run());
         self.spawn(advertise::publish_addresses(
             advertised,
             (handle.clone(), member.node),
@@ -66,7 +79,7 @@ impl GatewayContext {
         ));
         self.spawn(roles::confirm_pending_roles(handle.clone(), peers.clone(), paths.clone()));
         self.spawn(relay.clone().disconnect_former_members());
-        let known = (peers.clone(), paths.clone());
+        let known = (peers, paths.clone());
         let outbound = Outbound::new(&settings, self.sources.clone(), known, (connector, relay.clone()), metrics);
         Ok(PathComponents { relay, dialed, outbound })
     }

@@ -5,50 +5,46 @@ use std::sync::Arc;
 use isthmus_config::GatewayConfig;
 use isthmus_federation::{Handle, addresses, exports, signing};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::PeerTable;
+use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::registry::node::NodeId;
 use isthmus_sources::ObjectSource;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::GatewayContext;
 use super::inputs::SharedWatch;
 use crate::catch_up::CatchUp;
-use crate::paths::PathTable;
-use crate::peers::{PeerWatcher, adopt_voters_reports, copy_catalog, copy_token_keys, notify_when_leader_is_down};
-use crate::quotas::Quotas;
+use crate::peers::{copy_catalog, copy_token_keys};
 use crate::state::AdminState;
 
-/// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
-/// and the peers' health.
-pub(super) fn start_peer_tasks(
+/// Starts the tasks that sync `config` and `catalog` to the registry, and that act on the health of `peers`.
+pub(super) fn start_registry_tasks(
     handle: &Handle,
     own: NodeId,
-    (config, catalog, paths): (&GatewayConfig, &SharedWatch<LocalCatalog>, &PathTable),
+    (config, catalog, peers): (&GatewayConfig, &SharedWatch<LocalCatalog>, &SharedWatch<PeerTable>),
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> (Quotas, SharedWatch<PeerTable>) {
-    let quotas = Quotas::new(handle.status());
-    let (table, peers) = watch::channel(Arc::default());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(adopt_voters_reports(handle.clone(), table.clone())));
-    let watcher = PeerWatcher {
-        own,
-        cluster: config.cluster.clone(),
-        registry: handle.registry(),
-        dialer: handle.dialer().clone(),
-        peer_protocols: handle.peer_protocols().clone(),
-        quotas: quotas.clone(),
-        table,
-    };
+) {
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
     let declared = config.declare.clone().map(|declare| declare.0);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
-    (quotas, peers)
+}
+
+/// Notifies the local Raft learner when its leader is down. The learner would otherwise wait for the next of its
+/// infrequent heartbeats.
+async fn notify_when_leader_is_down(handle: Handle, mut peers: SharedWatch<PeerTable>) {
+    let mut reported = None;
+    while peers.changed().await.is_ok() {
+        let leader = handle.status().borrow().leader;
+        let lost = leader.filter(|leader| peers.borrow().get(leader).is_some_and(|peer| peer.reach == Reach::Down));
+        if lost.is_some() && lost != reported {
+            handle.report_leader_unresponsive();
+        }
+        reported = lost;
+    }
 }
 
 impl GatewayContext {

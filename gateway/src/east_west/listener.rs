@@ -37,7 +37,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::load::{Landing, SessionCounts};
 use super::sni::SniTarget;
-use crate::paths::{DialBackReceiver, Relay, RelayHop};
+use crate::links::DialBackReceiver;
+use crate::paths::{Relay, RelayHop};
 
 /// The timeout for the PROXY header and the ClientHello together. They are a few TCP segments, even on a slow WAN.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

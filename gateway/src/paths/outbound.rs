@@ -71,8 +71,7 @@ impl Outbound {
     /// Removes this gateway's address from the views, so that data planes close the sessions that it forwards.
     pub(crate) async fn withdraw_address(&self) {
         if self.0.sessions.load(Ordering::Relaxed) > 0 {
-            self.0.paths.0.is_withdrawn.send_replace(true);
-            self.0.paths.0.wake_finder.notify_one();
+            self.0.paths.0.requests.send_modify(|requests| requests.is_withdrawn = true);
             sleep(VIEW_PROPAGATION_DELAY).await;
         }
     }

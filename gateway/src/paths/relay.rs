@@ -6,15 +6,15 @@
 mod attachment;
 mod service;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use attachment::RelayAttachment;
 use bytes::Bytes;
+use isthmus_federation::timers::DEPARTURE_GRACE;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::Registry;
@@ -39,8 +39,8 @@ const LIMITS: ListenerLimits = ListenerLimits { total: 32_768, ..ListenerLimits:
 /// The connection limits per target cluster, and per pair of source address and target cluster.
 const PER_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 16_384, total_max: LIMITS.total };
 const PER_SOURCE_AND_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 8_192, total_max: LIMITS.total };
-/// How long connections to a removed member stay open, so that the registry's leader can notify it of the removal.
-const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) type AttachedGateways = BTreeMap<NodeId, Arc<RelayAttachment>>;
 
 /// Forwards connections to the gateways that are attached to this gateway. Clones share the state.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ struct RelayState {
     peers: watch::Receiver<Arc<PeerTable>>,
     metrics: Metrics,
     limit: ConnectionLimit,
-    attachments: watch::Sender<BTreeMap<NodeId, Arc<RelayAttachment>>>,
+    attachments: watch::Sender<AttachedGateways>,
     /// A token for each member that has ever attached, cancelled when its membership ends. Relayed connections outlive
     /// an attachment.
     removal_tokens: Mutex<HashMap<NodeId, CancellationToken>>,
@@ -94,13 +94,8 @@ impl Relay {
         }))
     }
 
-    /// The attached gateways.
-    pub(crate) fn attached_gateways(&self) -> BTreeSet<NodeId> {
-        self.0.attachments.borrow().keys().copied().collect()
-    }
-
     /// Returns a receiver that is notified when a gateway attaches or detaches.
-    pub(super) fn watch_attachments(&self) -> watch::Receiver<BTreeMap<NodeId, Arc<RelayAttachment>>> {
+    pub(crate) fn watch_attachments(&self) -> watch::Receiver<AttachedGateways> {
         self.0.attachments.subscribe()
     }
 

@@ -9,18 +9,18 @@ use isthmus_model::name::host::HostPort;
 /// The settings for indirect paths, with their defaults filled in.
 #[derive(Clone)]
 pub(crate) struct PathSettings {
-    pub(super) acts_as_relay: bool,
-    pub(super) may_use_relays: bool,
-    pub(super) has_no_address: bool,
-    pub(super) sidecars: SidecarPath,
+    pub(crate) acts_as_relay: bool,
+    pub(crate) may_use_relays: bool,
+    pub(crate) has_no_address: bool,
+    pub(crate) sidecars: SidecarPath,
     /// Whether the cluster joined with version 0.3.0 or later. Only then are indirect paths on by default, so that an
     /// upgrade never bypasses a firewall.
     pub(crate) indirect_by_default: bool,
     /// The address at which the cluster's data planes reach the control port. The IP is unspecified if it must be
     /// derived from their connections.
-    pub(super) control: SocketAddr,
+    pub(crate) control: SocketAddr,
     /// The addresses of `join.peers`.
-    pub(super) join_peers: Vec<HostPort>,
+    pub(crate) join_peers: Vec<HostPort>,
 }
 
 impl PathSettings {

@@ -2,21 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
+use isthmus_federation::timers::{DEMAND_TTL, FAST_HEARTBEAT};
 use isthmus_model::decision::watches::{WatchDemand, failover_clusters};
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::View;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::HEARTBEAT_INTERVAL;
 use crate::live::Live;
 use crate::paths::PathTable;
 use crate::quotas::Quotas;
-
-/// How long a call keeps its destination watched: as long as an idle session stays open.
-const DEMAND_TTL: Duration = Duration::from_secs(60);
 
 /// Periodically publishes the clusters that local data planes call or would fail over to. Never returns.
 pub(crate) async fn publish_demand(live: Live, quotas: Quotas, view: watch::Receiver<Arc<View>>, paths: PathTable) {
@@ -48,6 +44,6 @@ pub(crate) async fn publish_demand(live: Live, quotas: Quotas, view: watch::Rece
             clusters: clusters.iter().chain(dropped.keys()).cloned().collect(),
             uses_limits: quotas.has_demand_within(DEMAND_TTL),
         });
-        sleep(HEARTBEAT_INTERVAL).await;
+        sleep(FAST_HEARTBEAT).await;
     }
 }

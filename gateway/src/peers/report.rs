@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::raft::protocol::LATEST;
+use isthmus_federation::timers::FAST_HEARTBEAT;
 use isthmus_identity::{CLOCK_SKEW, LiveIdentity};
 use isthmus_model::decision::drain;
 use isthmus_model::health::SignedSummary;
@@ -23,7 +24,6 @@ use isthmus_wire::peer::{Activity, HealthUpdate};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::HEARTBEAT_INTERVAL;
 use crate::live::Live;
 use crate::paths::Watchers;
 use crate::quotas::Quotas;
@@ -112,7 +112,7 @@ impl HealthReporter {
         let (publish, report) = watch::channel(Arc::new(self.next_report(None, &mut last)));
         tokio::spawn(async move {
             // Also wake on a timer, because activity and drain progress change without a new view.
-            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(HEARTBEAT_INTERVAL, self.view.changed()).await
+            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(FAST_HEARTBEAT, self.view.changed()).await
                 && !publish.is_closed()
             {
                 let known = publish.borrow().clone();

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::link::QUIET_HEARTBEAT;
 use isthmus_federation::raft::status::Role;
+use isthmus_federation::timers::{FAST_HEARTBEAT, LEGACY_QUIET_HEARTBEAT, QUIET_HEARTBEAT, QUIET_HEARTBEAT_MIN};
 use isthmus_federation::{Handle, caller};
 use isthmus_model::health::{ProtocolReport, ReachabilityReport};
 use isthmus_model::name::spiffe::Principal;
@@ -26,16 +26,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::report::{OwnReport, with_common_fields};
-use super::{HEARTBEAT_INTERVAL, QUIET_HEARTBEAT_MIN};
 use crate::paths::PathTable;
 use crate::quotas::Quotas;
 use crate::sidecars::SidecarSources;
 
 /// The most updates queued for a slow peer. Further changes are merged while the queue is full.
 const QUEUED_UPDATES_MAX: usize = 4;
-
-/// The heartbeat interval that version 0.3.0 expects on a quiet (low-rate) stream.
-const LEGACY_QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// Reports this cluster's capacity, and this gateway's links, to other gateways.
 #[derive(Clone)]
@@ -169,7 +165,7 @@ impl HealthService {
                     .map_or(LEGACY_QUIET_HEARTBEAT, |its| Duration::from_millis(its.quiet_heartbeat_ms.into()));
                 let is_quiet = request.is_quiet && !sent.has_usage;
                 due_at = Instant::now()
-                    + if is_quiet { quiet.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT) } else { HEARTBEAT_INTERVAL };
+                    + if is_quiet { quiet.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT) } else { FAST_HEARTBEAT };
                 if updates.send(Ok(update)).await.is_err() {
                     return;
                 }
@@ -231,7 +227,7 @@ mod tests {
     async fn quorum_loss_is_reported_immediately_even_with_slow_heartbeats() {
         let patient = Some(Interest { quiet_heartbeat_ms: u32::MAX, ..Interest::default() });
         for (is_quiet, interest, heartbeat) in
-            [(false, None, HEARTBEAT_INTERVAL), (true, None, LEGACY_QUIET_HEARTBEAT), (true, patient, QUIET_HEARTBEAT)]
+            [(false, None, FAST_HEARTBEAT), (true, None, LEGACY_QUIET_HEARTBEAT), (true, patient, QUIET_HEARTBEAT)]
         {
             let began = Instant::now();
             assert_quorum_loss_is_reported(HealthRequest { node: 2, is_quiet, founded_at: None, interest }).await;

@@ -6,11 +6,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use isthmus_federation::timers::FAST_HEARTBEAT;
 use isthmus_model::health::{PeerHealth, Reach, ReachabilityReport};
 use isthmus_model::registry::node::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::HEARTBEAT_INTERVAL;
 use super::report::offered_services;
 use crate::catch_up::{CatchUp, KnownState};
 use crate::paths::PathTable;
@@ -42,7 +42,7 @@ async fn wait_while(deadline: Instant, holds: impl Fn() -> bool) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        sleep(HEARTBEAT_INTERVAL).await;
+        sleep(FAST_HEARTBEAT).await;
     }
     true
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_federation::link::QUIET_HEARTBEAT;
+use isthmus_federation::timers::QUIET_HEARTBEAT;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::health::PeerTable;

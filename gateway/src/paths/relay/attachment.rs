@@ -4,9 +4,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use isthmus_federation::timers::{DIAL_BACK_HEDGE_DELAYS, SPARE_AGE_MAX};
 use isthmus_identity::random_digest;
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::name::{ClusterName, Label};
@@ -26,14 +26,8 @@ use tonic::Status;
 /// The number of idle connections kept while the gateway receives calls, so that a few concurrent callers need no extra
 /// round trip.
 const SPARE_CONNECTIONS: usize = 4;
-/// The age at which a spare connection is replaced. Load balancers and proxies close connections that are idle for a
-/// minute.
-const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of outstanding dial-back tickets.
 pub(super) const TICKETS_MAX: usize = 128;
-/// The delays after which a waiting caller requests another dial-back. The relay cannot detect a failed dial-back, such
-/// as at a load balancer or an overloaded port, and its ticket stays outstanding until it expires.
-const HEDGE_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// The random bytes of a ticket.
 const SECRET_LEN: usize = 16;
 
@@ -173,7 +167,7 @@ impl RelayAttachment {
             drop(caller);
         }
         let hedged = async {
-            for pause in HEDGE_DELAYS {
+            for pause in DIAL_BACK_HEDGE_DELAYS {
                 if let Ok(answer) = timeout(pause, &mut connection).await {
                     return answer;
                 }
@@ -216,6 +210,8 @@ impl DialBackPool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
     use isthmus_proxy::net::preface::Preface;
     use tokio::net::TcpListener;

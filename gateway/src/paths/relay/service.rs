@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::caller;
-use isthmus_federation::link::QUIET_HEARTBEAT;
+use isthmus_federation::timers::{ATTACHMENT_TIMEOUT, QUIET_HEARTBEAT};
 use isthmus_model::name::spiffe::Principal;
 use isthmus_wire::peer::{DialBack, Heartbeat, relay_server};
 use tokio::sync::mpsc;
@@ -15,9 +15,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Relay;
 use super::attachment::{DialBackSender, RelayAttachment, TICKETS_MAX};
-
-/// An attachment ends if a heartbeat is this much later than the interval that the gateway has announced.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct RelayService {
     pub(crate) relay: Relay,
@@ -37,7 +34,7 @@ impl Relay {
         let lasts = async {
             let mut pause = Duration::ZERO;
             while let Ok(Ok(Some(Heartbeat { quiet_for_ms }))) =
-                timeout(pause + HEARTBEAT_TIMEOUT, heartbeats.message()).await
+                timeout(pause + ATTACHMENT_TIMEOUT, heartbeats.message()).await
                 && attachment.maintain_pool(quiet_for_ms == 0)
             {
                 pause = Duration::from_millis(quiet_for_ms.into()).min(QUIET_HEARTBEAT);

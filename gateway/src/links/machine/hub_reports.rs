@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_federation::timers::{
+    HUB_GRACE_MAX, HUB_GRACE_PER_MEMBER, NEWCOMER_GRACE_MAX, NEWCOMER_GRACE_PER_MEMBER, STARTUP_HUB_GRACE_MAX,
+};
 use isthmus_identity::{has_signed, sha256};
 use isthmus_model::decision::watches::HubCoverage;
 use isthmus_model::health::{PeerReachability, SignedSummary};
@@ -12,26 +15,23 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::summary::{self, VerifiedSummary};
 use tokio::time::Instant;
 
-/// How long to wait for a hub's report before watching a gateway directly. The wait grows with the member count,
-/// because every member would connect to that gateway.
-const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
-const GRACE_MAX: Duration = Duration::from_secs(30);
+use super::deadlines::Deadlines;
 
-/// The grace period for a gateway that has never reported, if there are more than [`SMALL_FEDERATION_MAX`] members. A
-/// new gateway must receive the registry before it selects hubs, and a handshake with every member would slow it down.
-const NEWCOMER_GRACE_PER_MEMBER: Duration = Duration::from_secs(3);
-const NEWCOMER_GRACE_MAX: Duration = Duration::from_secs(300);
+/// The most members among which a newcomer gets no longer grace period than others.
 const SMALL_FEDERATION_MAX: u32 = 10;
 
-/// The maximum grace period right after this gateway starts.
-const STARTUP_GRACE_MAX: Duration = Duration::from_secs(1);
+/// A valid summary, and the hub that supplied it.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct HubSummary {
+    pub(super) hub: NodeId,
+    pub(super) summary: Arc<VerifiedSummary>,
+}
 
 #[derive(Default)]
 pub(super) struct HubReports {
     /// The signed summaries that hubs offer, each with its verified content, or `None` if it is forged.
     checked_summaries: Vec<(SignedSummary, Option<Arc<VerifiedSummary>>)>,
-    /// The latest valid summary, and the hub that supplied it.
-    pub(super) latest: Option<(NodeId, Arc<VerifiedSummary>)>,
+    pub(super) latest: Option<HubSummary>,
     /// Whether any reporting hub can dial the gateway. `None` without reports.
     pub(super) is_dialed: Option<bool>,
     has_hub: bool,
@@ -48,7 +48,8 @@ fn verify_summary(
     id: NodeId,
     registry: &Registry,
 ) -> Option<(SignedSummary, Option<Arc<VerifiedSummary>>)> {
-    let (node, mut is_known) = (registry.nodes().get(&id)?, true);
+    let node = registry.nodes().get(&id)?;
+    let mut is_known = true;
     let opened = summary::decode_verified(signed, |key, text, signature| {
         let digest = sha256(key);
         is_known = node.issued.iter().any(|issued| issued.gateway_key == digest);
@@ -75,7 +76,9 @@ impl HubReports {
             Some((hub, self.checked_summaries.iter().find(|(known, _)| known == signed)?.1.clone()?))
         };
         let valid = offered().rev().filter_map(open).filter(|(_, summary)| now < summary.expires_at);
-        self.latest = valid.max_by_key(|(_, summary)| summary.health.heard_at);
+        let latest = valid.max_by_key(|(_, summary)| summary.health.heard_at);
+        self.latest = latest.map(|(hub, summary)| HubSummary { hub, summary });
+
         self.has_hub = reports.iter().any(|(_, heard)| heard.is_hub_client);
         self.hubs_have_no_summary = self.has_hub && offered().next().is_none();
         // Prefer reports from current versions: earlier versions only report whether the gateway is attached to them.
@@ -91,13 +94,14 @@ impl HubReports {
         has_path: bool,
         is_watched: bool,
         grace: impl FnOnce(Instant) -> Duration,
+        deadlines: &mut Deadlines,
     ) -> HubCoverage {
         if self.latest.is_some() && has_path {
             self.incomplete_since = None;
             return HubCoverage::Sufficient;
         }
-        let since = *self.incomplete_since.get_or_insert_with(Instant::now);
-        match is_watched || self.hubs_have_no_summary || since.elapsed() >= grace(since) {
+        let since = *self.incomplete_since.get_or_insert(deadlines.now());
+        match is_watched || self.hubs_have_no_summary || deadlines.has_passed(since + grace(since)) {
             false => HubCoverage::Sufficient,
             true if self.has_hub => HubCoverage::Insufficient,
             true => HubCoverage::Missing,
@@ -112,7 +116,7 @@ pub(super) fn grace_period(members: usize, uptime: Duration, is_newcomer: bool) 
     if is_newcomer && members > SMALL_FEDERATION_MAX {
         return NEWCOMER_GRACE_PER_MEMBER.saturating_mul(members).min(NEWCOMER_GRACE_MAX);
     }
-    GRACE_PER_MEMBER.saturating_mul(members).min(uptime.clamp(STARTUP_GRACE_MAX, GRACE_MAX))
+    HUB_GRACE_PER_MEMBER.saturating_mul(members).min(uptime.clamp(STARTUP_HUB_GRACE_MAX, HUB_GRACE_MAX))
 }
 
 #[cfg(test)]
@@ -132,12 +136,14 @@ mod tests {
         assert_eq!(graces, [500, 6_000, 180_000, 1_000, 300_000]);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn forged_superseded_and_expired_summaries_from_hubs_are_ignored() {
+    #[test]
+    fn forged_superseded_and_expired_summaries_from_hubs_are_ignored() {
         let [key, of_hub] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
-        let (mut registry, mut founder) = (Registry::default(), fixture::introduction("shop", "gw-1", "r1", 1));
+        let mut registry = Registry::default();
+        let mut founder = fixture::introduction("shop", "gw-1", "r1", 1);
         founder.requests.gateway_key = key.digest();
-        let (cluster, found) = (founder.cluster.clone(), fixture::found("acme.mesh".parse().expect("valid"), founder));
+        let cluster = founder.cluster.clone();
+        let found = fixture::found("acme.mesh".parse().expect("valid"), founder);
         registry.apply(&RegistryEntry::new(cluster, UnixMillis(0), found)).expect("founded");
         let reports = [(1, &key, &key), (2, &key, &key), (3, &key, &of_hub), (4, &of_hub, &of_hub)].map(
             |(clock, named, signer)| {
@@ -147,11 +153,13 @@ mod tests {
                 PeerReachability { is_hub_client: true, summary, ..PeerReachability::default() }
             },
         );
-        let (reports, mut testimony) = (Vec::from_iter((11..).zip(&reports)), HubReports::default());
-        for (now, hub, hearsay) in [(99, Some(12), HubCoverage::Sufficient), (100, None, HubCoverage::Insufficient)] {
-            testimony.update(FOUNDER, &reports, &registry, UnixMillis(now));
-            assert_eq!(testimony.latest.as_ref().map(|(hub, _)| *hub), hub);
-            assert_eq!(testimony.evaluate(true, false, |_| Duration::ZERO), hearsay);
+        let reports = Vec::from_iter((11..).zip(&reports));
+        let mut hub_reports = HubReports::default();
+        let mut deadlines = Deadlines::new(Instant::now(), Duration::ZERO);
+        for (now, hub, coverage) in [(99, Some(12), HubCoverage::Sufficient), (100, None, HubCoverage::Insufficient)] {
+            hub_reports.update(FOUNDER, &reports, &registry, UnixMillis(now));
+            assert_eq!(hub_reports.latest.as_ref().map(|latest| latest.hub), hub);
+            assert_eq!(hub_reports.evaluate(true, false, |_| Duration::ZERO, &mut deadlines), coverage);
         }
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
-use isthmus_federation::link::LinkBackoff;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::Segments;
+use isthmus_federation::timers::ATTACHMENT_HEARTBEAT;
 use isthmus_identity::LiveIdentity;
 use isthmus_identity::tls::CredentialsLease;
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
@@ -30,11 +30,9 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Code, Status, Streaming};
 
-use super::GatewayConnector;
-use super::task::TaskReporter;
-
-/// The heartbeat interval to a relay that calls depend on, or that runs an earlier version.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+use super::machine::{AttachmentTerms, LinkEvent, RelayKey};
+use super::task::EventSender;
+use crate::paths::GatewayConnector;
 
 /// TCP keepalive for an unused dial-back connection. Some NATs drop an idle flow after seconds.
 const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
@@ -81,7 +79,8 @@ impl Attacher {
         identity: &LiveIdentity,
         shutdown: CancellationToken,
     ) -> (Self, DialBackReceiver) {
-        let ((accept_queue, queue), (stops, stopped)) = (mpsc::channel(ACCEPT_QUEUE_MAX), watch::channel(()));
+        let (accept_queue, queue) = mpsc::channel(ACCEPT_QUEUE_MAX);
+        let (stops, stopped) = watch::channel(());
         let tls = identity.client_config(Arc::new(|_: &_| false), &[ALPN_H2]);
         let attacher =
             Self { dialer, connector, tls, accept_queue, drain_tokens: Arc::default(), relay_stopped: stops, shutdown };
@@ -89,55 +88,62 @@ impl Attacher {
     }
 
     /// Forgets the clusters that have left.
-    pub(crate) fn retain_clusters(&self, is_member: impl Fn(&ClusterName) -> bool) {
+    pub(super) fn retain_clusters(&self, is_member: impl Fn(&ClusterName) -> bool) {
         self.drain_tokens.lock().retain(|cluster, _| is_member(cluster));
     }
 
-    /// Keeps this gateway attached to `relay`, and dials back through `hop`. Reports each error to `outlet`, and `None`
-    /// on success.
+    /// Keeps this gateway attached to a relay until dropped, and reports each success and error.
     pub(super) async fn stay_attached(
         self,
-        relay: PeerAddress,
-        hop: impl Fn() -> Option<Hop>,
-        outlet: TaskReporter<Option<String>>,
+        key: RelayKey,
+        terms: watch::Receiver<AttachmentTerms>,
+        events: EventSender,
     ) {
-        let mut backoff = self.dialer.link(&relay).backoff();
+        let (_, relay) = &key;
+        let mut backoff = self.dialer.link(relay).backoff();
         loop {
-            match self.attach(&relay, &hop, &outlet, &mut backoff).await {
-                Ok(()) => {}
-                Err(status) if status.code() == Code::Unimplemented => {
-                    outlet.report(Some("the gateway's version is too old to relay".to_owned()))
+            let ended = match self.open_stream(relay, &terms).await {
+                Ok(stream) => {
+                    let PeerAddress { cluster, gateway, .. } = relay;
+                    tracing::info!(%cluster, %gateway, "attached to a gateway for dial-back connections");
+                    events.send(LinkEvent::Attachment(key.clone(), None)).await;
+                    backoff.reset();
+                    self.serve_attachment(stream, relay, &terms).await
                 }
-                Err(status) => outlet.report(Some(root_cause(&status))),
+                Err(status) => Err(status),
+            };
+
+            if let Err(status) = ended {
+                let error = match status.code() {
+                    Code::Unimplemented => "the gateway's version is too old to relay".to_owned(),
+                    _ => root_cause(&status),
+                };
+                events.send(LinkEvent::Attachment(key.clone(), Some(error))).await;
             }
             backoff.wait_after_failure().await;
         }
     }
 
-    async fn attach(
+    /// Serves an attachment until it ends, and replaces its stream whenever this gateway's certificate is renewed.
+    async fn serve_attachment(
         &self,
+        mut stream: AttachmentStream,
         relay: &PeerAddress,
-        hop: &impl Fn() -> Option<Hop>,
-        outlet: &TaskReporter<Option<String>>,
-        backoff: &mut LinkBackoff,
+        terms: &watch::Receiver<AttachmentTerms>,
     ) -> Result<(), Status> {
-        let mut stream = self.open_stream(relay, outlet).await?;
-        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway for dial-back connections");
-        outlet.report(None);
-        backoff.reset();
         let link = self.dialer.link(relay);
         let mut waiting = JoinSet::new();
         loop {
             tokio::select! {
-                ended = self.serve_orders(&mut stream.orders, relay, hop, &mut waiting) => return ended,
+                ended = self.serve_orders(&mut stream.orders, relay, terms, &mut waiting) => return ended,
                 () = link.wait_for_renewed_connection(&mut stream.lease) => {}
             }
 
             // The relay will close this stream's connection with the old certificate or its root. Serve the stream
             // until a new one has replaced it, which may also end it.
-            let serving = self.serve_orders(&mut stream.orders, relay, hop, &mut waiting);
+            let serving = self.serve_orders(&mut stream.orders, relay, terms, &mut waiting);
             stream = tokio::select! {
-                opened = self.open_stream(relay, outlet) => opened?,
+                opened = self.open_stream(relay, terms) => opened?,
                 never = serving.then(|_| std::future::pending()) => never,
             };
         }
@@ -146,15 +152,17 @@ impl Attacher {
     async fn open_stream(
         &self,
         relay: &PeerAddress,
-        outlet: &TaskReporter<Option<String>>,
+        terms: &watch::Receiver<AttachmentTerms>,
     ) -> Result<AttachmentStream, Status> {
         let attached = CancellationToken::new();
         let detach = attached.clone().drop_guard();
-        let heartbeats = stream::unfold((outlet.watch_interval(), Duration::ZERO), |(mut pauses, last)| async move {
-            let _ = timeout(last, pauses.changed()).await;
-            let next = *pauses.borrow_and_update();
-            let quiet_for_ms = if next > HEARTBEAT_INTERVAL { next.as_millis() as u32 } else { 0 };
-            Some((Heartbeat { quiet_for_ms }, (pauses, next)))
+        let heartbeats = stream::unfold((terms.clone(), Duration::ZERO), |(mut terms, last)| async move {
+            if let Ok(changed) = timeout(last, terms.changed()).await {
+                changed.ok()?;
+            }
+            let next = terms.borrow_and_update().heartbeat;
+            let quiet_for_ms = if next > ATTACHMENT_HEARTBEAT { next.as_millis() as u32 } else { 0 };
+            Some((Heartbeat { quiet_for_ms }, (terms, next)))
         });
         let link = self.dialer.link(relay);
         let lease = link.lease_credentials();
@@ -169,7 +177,7 @@ impl Attacher {
         &self,
         orders: &mut Streaming<DialBack>,
         relay: &PeerAddress,
-        hop: &impl Fn() -> Option<Hop>,
+        terms: &watch::Receiver<AttachmentTerms>,
         waiting: &mut JoinSet<()>,
     ) -> Result<(), Status> {
         while let Some(order) = orders.message().await? {
@@ -179,7 +187,8 @@ impl Attacher {
                 return Ok(());
             };
             while waiting.try_join_next().is_some() {}
-            if let Some(hop) = hop().filter(|_| waiting.len() < UNUSED_CONNECTIONS_MAX) {
+            if waiting.len() < UNUSED_CONNECTIONS_MAX {
+                let hop = terms.borrow().hop.clone();
                 let name = self.dialer.federation().trust_domain(&relay.cluster).dial_back_sni(&relay.gateway, &ticket);
                 let epoch = self
                     .drain_tokens

@@ -1,0 +1,61 @@
+//! Whether other gateways can connect to this one. If not, it needs relays, or its operator has to act.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use isthmus_federation::timers::{ATTACH_DELAY, DETACH_DELAY, INBOUND_STREAM_TIMEOUT};
+use isthmus_model::name::ClusterName;
+use tokio::time::Instant;
+
+use super::deadlines::Deadlines;
+use super::replace_if_changed;
+
+/// Whether this gateway needs relays. It follows the peers' reports with a delay.
+pub(super) struct RelayNeed {
+    pub(super) is_needed: bool,
+    /// Whether some peer cannot dial this gateway.
+    is_undialable: bool,
+    changed_at: Instant,
+}
+
+impl RelayNeed {
+    pub(super) fn new(is_needed: bool, now: Instant) -> Self {
+        Self { is_needed, is_undialable: false, changed_at: now }
+    }
+
+    /// Records whether some peer cannot dial this gateway. A gateway without an address needs relays at once.
+    pub(super) fn update(&mut self, is_undialable: bool, has_no_address: bool, deadlines: &mut Deadlines) {
+        if replace_if_changed(&mut self.is_undialable, is_undialable) {
+            self.changed_at = deadlines.now();
+        }
+        let delay = if is_undialable { ATTACH_DELAY } else { DETACH_DELAY };
+        if has_no_address {
+            self.is_needed = true;
+        } else if self.is_needed != is_undialable && deadlines.has_passed(self.changed_at + delay) {
+            self.is_needed = is_undialable;
+        }
+    }
+}
+
+/// The reachable clusters that have not opened their expected health stream: their return path is blocked, or this
+/// gateway advertises the wrong address.
+#[derive(Default)]
+pub(super) struct OneWayClusters {
+    since: BTreeMap<ClusterName, Instant>,
+    pub(super) overdue: BTreeSet<ClusterName>,
+}
+
+impl OneWayClusters {
+    pub(super) fn update(&mut self, missing: &BTreeSet<&ClusterName>, deadlines: &mut Deadlines) {
+        self.since.retain(|cluster, _| missing.contains(cluster));
+        self.overdue.retain(|cluster| missing.contains(cluster));
+        for &cluster in missing {
+            let since = *self.since.entry(cluster.clone()).or_insert(deadlines.now());
+            if deadlines.has_passed(since + INBOUND_STREAM_TIMEOUT) && self.overdue.insert(cluster.clone()) {
+                tracing::warn!(
+                    %cluster,
+                    "the gateways of this cluster cannot connect to this one: check the load balancer, firewalls and `advertise`"
+                );
+            }
+        }
+    }
+}
