@@ -110,8 +110,14 @@ pub(super) fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
 impl Federation {
     pub(super) fn new(network: Network) -> Arc<Self> {
         let root = RootAuthority::create(&GATEWAYS[0].site().federation, SystemTime::now()).expect("a root");
-        let (registry, catalogs, pools, running) = Default::default();
-        Arc::new(Self { network, root, registry, catalogs, pools, running })
+        Arc::new(Self {
+            network,
+            root,
+            registry: OnceLock::new(),
+            catalogs: Default::default(),
+            pools: Default::default(),
+            running: Mutex::default(),
+        })
     }
 
     /// Starts the gateways. The registry gets the exports of the current catalogs, and `commands` as proposed by
@@ -137,7 +143,8 @@ impl Federation {
 
     /// Returns a registry with all gateways and exports.
     fn found(&self, commands: impl IntoIterator<Item = Command>) -> Registry {
-        let (mut registry, is_balanced) = (Registry::default(), self.network.random_below(2) == 0);
+        let mut registry = Registry::default();
+        let is_balanced = self.network.random_below(2) == 0;
         let mut apply = |origin: Host, command| {
             registry.apply(&RegistryEntry::new(origin.site().cluster, UnixMillis(1), command)).expect("accepted");
         };
@@ -145,15 +152,18 @@ impl Federation {
             .add_load_balancer(BALANCER.at(EAST_WEST), GATEWAYS[1..3].iter().map(|host| host.at(EAST_WEST)).collect());
         for (node, host) in (1..).zip(GATEWAYS) {
             let east_west = if is_balanced && host.0 == BALANCER.0 { BALANCER } else { host }.at(EAST_WEST);
-            let (newcomer, federation) = (Introduction { east_west, ..host.introduction() }, host.site().federation);
+            let newcomer = Introduction { east_west, ..host.introduction() };
+            let federation = host.site().federation;
             if node == fixture::FOUNDER {
                 apply(host, fixture::found(federation, newcomer));
                 continue;
             }
-            let (root, key) = (Digest([fixture::ROOT; 32]), newcomer.requests.gateway_key.0[0]);
+            let root = Digest([fixture::ROOT; 32]);
+            let key = newcomer.requests.gateway_key.0[0];
             let BearerToken { id, secret, .. } = BearerToken::mint(federation, None, Vec::new(), root);
-            let (secret_hash, grant, gateway) =
-                (secret.hash(), fixture::join(newcomer.cluster.as_str()), newcomer.gateway.clone());
+            let secret_hash = secret.hash();
+            let grant = fixture::join(newcomer.cluster.as_str());
+            let gateway = newcomer.gateway.clone();
             apply(
                 GATEWAYS[0],
                 Command::MintToken { id: id.clone(), secret_hash, grant, expires_at: UnixMillis(2), gateway, root },
@@ -178,7 +188,9 @@ impl Federation {
     }
 
     fn identity(&self, host: Host) -> LiveIdentity {
-        let (domain, now, identity) = (host.site().trust_domain(), SystemTime::now(), LiveIdentity::new());
+        let domain = host.site().trust_domain();
+        let now = SystemTime::now();
+        let identity = LiveIdentity::new();
         let [key, cluster_key] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
         let [request, of_cluster] = [&key, &cluster_key].map(|key| key.csr().expect("a request"));
         identity.set_trust(

@@ -69,7 +69,8 @@ fn guest_cost(size: usize) -> (f64, usize) {
         sleep(SETTLE_TIME).await;
         let (before, _) = traffic();
         sleep(MEASURE_DURATION).await;
-        let ((after, connections), hubs) = (traffic(), HUBS as usize);
+        let (after, connections) = traffic();
+        let hubs = HUBS as usize;
         for (pid, peers) in &gateways {
             assert_eq!(peers.borrow().values().filter(|peer| peer.reach == Reach::Up).count(), size - 1, "at {pid}");
         }
@@ -86,7 +87,8 @@ fn guest_cost(size: usize) -> (f64, usize) {
 }
 
 fn assert_guest_cost_is_flat(size: usize) {
-    let (few, many) = (guest_cost(5), guest_cost(size));
+    let few = guest_cost(5);
+    let many = guest_cost(size);
     assert!(few.0 < 50.0 && many.0 <= few.0 * 1.25 && (few.1, many.1) == (4, 4), "{few:?}, {many:?}");
 }
 

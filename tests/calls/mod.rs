@@ -89,6 +89,7 @@ fn no_seed_loses_or_misleads_a_call() {
 
 #[test]
 fn same_seed_produces_the_same_events() {
-    let (first, second) = (run(SEEDS).events(), run(SEEDS).events());
+    let first = run(SEEDS).events();
+    let second = run(SEEDS).events();
     assert_eq!(first.lines().zip(second.lines()).find(|(first, second)| first != second), None);
 }

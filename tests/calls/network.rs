@@ -300,7 +300,8 @@ impl Network {
         let listener = state.listener(to).filter(|_| !state.processes[own].killed.is_cancelled());
         let (server, accept) = listener.ok_or(ErrorKind::ConnectionRefused)?;
         state.connections += 1;
-        let (id, from) = (2 * state.connections, SocketAddr::new(host, 40_000));
+        let id = 2 * state.connections;
+        let from = SocketAddr::new(host, 40_000);
         if leaves_subnet && state.nats.contains_key(&subnet) {
             state.flows.insert(id, Flow { subnet, active_at: Instant::now(), has_answer: false, is_forgotten: false });
         }
@@ -309,7 +310,8 @@ impl Network {
             let timer = Mutex::new(Box::pin(sleep_until(Instant::now())));
             TcpStream::Simulated(Box::new(Socket { network: self.clone(), id, addresses, timer, _token }))
         };
-        let (near, far) = (end(id, own, (from, to), token), end(id + 1, server, (to, from), None));
+        let near = end(id, own, (from, to), token);
+        let far = end(id + 1, server, (to, from), None);
         drop(state);
         accept.try_send(far).map_err(|_| ErrorKind::ConnectionRefused)?;
         Ok(near)
@@ -322,7 +324,8 @@ impl tcp::VirtualNetwork for Network {
     }
 
     fn listen(&self, address: SocketAddr) -> mpsc::Receiver<TcpStream> {
-        let ((accept, accepted), own) = (mpsc::channel(1_024), self.lock().tasks[&task::id()]);
+        let (accept, accepted) = mpsc::channel(1_024);
+        let own = self.lock().tasks[&task::id()];
         self.lock().listeners.insert(address, (own, accept));
         accepted
     }
@@ -401,7 +404,8 @@ impl State {
         let (Some(sender), Some(receiver)) = (process(from), process(from ^ 1)) else {
             return self.deliver(from, (Instant::now(), Segment::Reset, false));
         };
-        let (way, sent) = ((sender.host, receiver.host), sender.frozen_until.max(Instant::now()));
+        let way = (sender.host, receiver.host);
+        let sent = sender.frozen_until.max(Instant::now());
         // Model slow start after an outage: TCP sends one segment, then doubles the number each round trip (RFC 5681
         // §3.1). A request can thus arrive well before its cancellation.
         let slow_start = 2 * self.delay(way) * (1 + self.ends[&(from ^ 1)].incoming.len()).ilog2();

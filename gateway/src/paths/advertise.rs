@@ -53,9 +53,11 @@ pub(crate) async fn publish_addresses(
     peers: watch::Receiver<Arc<PeerTable>>,
     state: PathTable,
 ) {
-    let (mut resolved, mut first) = (None::<(Vec<HostPort>, Instant)>, None);
+    let mut resolved = None::<(Vec<HostPort>, Instant)>;
+    let mut first = None;
     loop {
-        let (hosts, registry) = (advertised.hosts.borrow().clone(), handle.registry().borrow().clone());
+        let hosts = advertised.hosts.borrow().clone();
+        let registry = handle.registry().borrow().clone();
         if let Some(hosts) = hosts {
             let recorded = registry.nodes().get(&own).map(|node| node.east_west);
             let every = if first.is_some() { RESOLVE_INTERVAL } else { RESOLVE_RETRY_DELAY };

@@ -64,7 +64,9 @@ impl Outbound {
         (connector, relay): (GatewayConnector, Relay),
         metrics: &Metrics,
     ) -> Self {
-        let (sidecars, metrics, sessions) = (settings.sidecars, metrics.clone(), AtomicUsize::new(0));
+        let sidecars = settings.sidecars;
+        let metrics = metrics.clone();
+        let sessions = AtomicUsize::new(0);
         Self(Arc::new(OutboundState { sidecars, sources, peers, paths, connector, relay, metrics, sessions }))
     }
 
@@ -116,7 +118,8 @@ impl Outbound {
     /// Returns the paths to the gateways of `cluster` in round-robin order. Gateways that are down are omitted unless
     /// all are down.
     fn paths_to(&self, cluster: &ClusterName) -> Vec<(NodeId, GatewayPath)> {
-        let (report, peers) = (self.0.paths.report(), self.0.peers.borrow().clone());
+        let report = self.0.paths.report();
+        let peers = self.0.peers.borrow().clone();
         let gateways = report.peers.iter().filter(|(_, peer)| peer.contact.cluster == *cluster);
         let paths = gateways.flat_map(|(id, peer)| peer.paths.preferred.iter().map(|path| (*id, path.clone())));
         // If sidecars are configured to dial directly, omit the paths that they could dial themselves: forwarding must

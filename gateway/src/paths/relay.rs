@@ -81,16 +81,15 @@ impl Relay {
         let files = getrlimit(Resource::Nofile).maximum.and_then(|files| usize::try_from(files).ok());
         let total = files.map_or(LIMITS.total, |files| LIMITS.total.min(files / 32 * 15));
         let limit = ConnectionLimit::with_gauge(ListenerLimits { total, ..LIMITS }, Direction::Relay, metrics);
-        let (attachments, removal_tokens, round_robin) = Default::default();
         Self(Arc::new(RelayState {
             serves_other_clusters,
             registry,
             peers,
             metrics: metrics.clone(),
             limit,
-            attachments,
-            removal_tokens,
-            round_robin,
+            attachments: watch::Sender::default(),
+            removal_tokens: Mutex::default(),
+            round_robin: AtomicUsize::new(0),
         }))
     }
 
@@ -139,7 +138,8 @@ impl Relay {
         cluster: &ClusterName,
         gateway: Option<&Label>,
     ) -> Option<RelayHop> {
-        let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
+        let registry = self.0.registry.borrow().clone();
+        let peers = self.0.peers.borrow().clone();
         let targets = registry.members().filter(|(_, node)| {
             self.0.serves_other_clusters
                 && node.cluster == *cluster
@@ -179,8 +179,9 @@ impl Relay {
         read: Bytes,
         shutdown: &CancellationToken,
     ) {
-        let (metrics, target, expelled) =
-            (&self.0.metrics, attachment.cluster.clone(), attachment.removal_token.clone());
+        let metrics = &self.0.metrics;
+        let target = attachment.cluster.clone();
+        let expelled = attachment.removal_token.clone();
         let taken =
             permit.mark_pending().unless_evicted(attachment.take_connection(Some(peer)), shutdown, metrics).await;
         drop(attachment);

@@ -27,8 +27,10 @@ pub(crate) async fn confirm_pending_roles(
     loop {
         // Read health before paths, so that a gateway that is up through a relay is never paired with its previous
         // path.
-        let (health, report) = (peers.borrow_and_update().clone(), state.report());
-        let (registry, leads) = (handle.registry().borrow().clone(), handle.status().borrow().role == Role::Leader);
+        let health = peers.borrow_and_update().clone();
+        let report = state.report();
+        let registry = handle.registry().borrow().clone();
+        let leads = handle.status().borrow().role == Role::Leader;
         let is_due = |(id, peer): &(&NodeId, &PeerPaths)| {
             registry.promised_role(&peer.contact.cluster).is_some()
                 && matches!(peer.current, GatewayPath::Dial(_))

@@ -16,12 +16,14 @@ use crate::quotas::Quotas;
 
 /// Periodically publishes the clusters that local data planes call or would fail over to. Never returns.
 pub(crate) async fn publish_demand(live: Live, quotas: Quotas, view: watch::Receiver<Arc<View>>, paths: PathTable) {
-    let (mut known, mut clusters) = (None, BTreeSet::new());
+    let mut known = None;
+    let mut clusters = BTreeSet::new();
     // Keep watching a failed cluster after it stops being a failover candidate. Otherwise its hubs' reports would make
     // it a candidate again at once.
     let mut dropped = BTreeMap::<ClusterName, Instant>::new();
     loop {
-        let (view, called) = (view.borrow().clone(), live.called_within(DEMAND_TTL));
+        let view = view.borrow().clone();
+        let called = live.called_within(DEMAND_TTL);
         if known.as_ref().is_none_or(|(generation, before)| *generation != view.generation || *before != called) {
             let services: BTreeSet<_> = called.iter().map(|(service, _)| service).collect();
             let next = services

@@ -37,7 +37,8 @@ const TEST_PING_LIMITS: (usize, Duration) = (7, Duration::from_secs(1));
 pub(crate) async fn test_link(dialer: &Dialer, peer: &PeerAddress) -> Result<LinkTest, Status> {
     let channel = dialer.dedicated_channel(peer);
     ping(channel.clone()).await?;
-    let (began, mut round_trips) = (Instant::now(), RoundTrip::default());
+    let began = Instant::now();
+    let mut round_trips = RoundTrip::default();
     for _ in (0..TEST_PING_LIMITS.0).take_while(|_| began.elapsed() < TEST_PING_LIMITS.1) {
         round_trips.record(ping(channel.clone()).await?);
     }
@@ -58,10 +59,13 @@ fn filler_stream() -> impl Stream<Item = Filler> + Send + 'static {
 
 /// Reads for [`TRANSFER_DURATION`], and returns the throughput during the second half.
 async fn measure_throughput(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
-    let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_DURATION);
-    let (half, mut bytes) = (TRANSFER_DURATION / 2, 0);
+    let mut pieces = pin!(pieces);
+    let end = Instant::now() + TRANSFER_DURATION;
+    let half = TRANSFER_DURATION / 2;
+    let mut bytes = 0;
     while let Ok(Some(piece)) = timeout_at(end, pieces.next()).await {
-        let (len, now) = (piece?.data.len() as u64, Instant::now());
+        let len = piece?.data.len() as u64;
+        let now = Instant::now();
         if now >= end {
             break;
         }

@@ -126,7 +126,8 @@ impl HealthReporter {
     }
 
     fn next_report(&self, unchanged: Option<&ExportedHealth>, last: &mut LastSummary) -> OwnReport {
-        let (view, now) = (self.view.borrow().clone(), UnixMillis::from(SystemTime::now()));
+        let view = self.view.borrow().clone();
+        let now = UnixMillis::from(SystemTime::now());
         let offered =
             unchanged.filter(|_| view.draining.is_none()).cloned().unwrap_or_else(|| offered_services(&view, now));
         let activity = Activity {
@@ -134,7 +135,8 @@ impl HealthReporter {
             has_calls: self.live.has_calls(),
             uses_limits: self.quotas.has_active_period_within(USES_LIMITS_TTL),
         };
-        let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
+        let clusters = view.clusters.len() as u32 + 1;
+        let renewals = self.identity.renewals();
         let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
         let is_urgent = activity != last.report.activity
             || view.catalog.is_current() != last.report.catalog.is_current()

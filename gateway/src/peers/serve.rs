@@ -99,7 +99,8 @@ impl HealthService {
         links: Arc<ReachabilityReport>,
         is_due: bool,
     ) -> Option<HealthUpdate> {
-        let (report, is_outdated) = (self.report.borrow_and_update().clone(), request.interest.is_none());
+        let report = self.report.borrow_and_update().clone();
+        let is_outdated = request.interest.is_none();
         let watcher = WatchingGateway {
             node: request.node,
             is_sibling,
@@ -154,10 +155,12 @@ impl HealthService {
         is_sibling: bool,
         updates: mpsc::Sender<Result<HealthUpdate, Status>>,
     ) {
-        let (mut sent, mut due_at, mut links) =
-            (WatcherState::default(), Instant::now(), self.paths.watch_reachability());
+        let mut sent = WatcherState::default();
+        let mut due_at = Instant::now();
+        let mut links = self.paths.watch_reachability();
         loop {
-            let (request, current) = (*terms.borrow_and_update(), links.borrow_and_update().clone());
+            let request = *terms.borrow_and_update();
+            let current = links.borrow_and_update().clone();
             if let Some(update) = self.next_update(&mut sent, (request, is_sibling), current, due_at <= Instant::now())
             {
                 let quiet = request
@@ -243,12 +246,23 @@ mod tests {
         let (view, watched) = watch::channel(agreed(None));
         let (updates, mut receiver) = mpsc::channel(QUEUED_UPDATES_MAX);
         let quotas = Quotas::new(watch::Sender::default().subscribe());
-        let (paths, sources, live, watchers, shutdown) = Default::default();
-        let report =
-            HealthReporter { view: watched, identity: LiveIdentity::new(), quotas: quotas.clone(), live, watchers }
-                .start();
-        let service =
-            HealthService { replica: None, cluster: site().cluster, report, quotas, paths, sources, shutdown };
+        let report = HealthReporter {
+            view: watched,
+            identity: LiveIdentity::new(),
+            quotas: quotas.clone(),
+            live: Default::default(),
+            watchers: Default::default(),
+        }
+        .start();
+        let service = HealthService {
+            replica: None,
+            cluster: site().cluster,
+            report,
+            quotas,
+            paths: PathTable::default(),
+            sources: SidecarSources::default(),
+            shutdown: CancellationToken::new(),
+        };
         tokio::spawn(service.send_updates(watch::channel(request).1, false, updates));
         let mut next = async || receiver.recv().await.expect("an update").expect("no error").stale;
         assert!(!next().await, "the first word");

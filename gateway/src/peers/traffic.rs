@@ -125,7 +125,8 @@ impl Traffic for TrafficService {
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<Logging>, Status> {
         self.require_same_cluster(&request)?;
         let LogRequest { service, filter, lasts } = request.into_inner();
-        let (service, filter) = (parse::<ServiceName>("service", &service)?, parse::<LogFilter>("filter", &filter)?);
+        let service = parse::<ServiceName>("service", &service)?;
+        let filter = parse::<LogFilter>("filter", &filter)?;
         let logging = self.live.orders().log(&service, filter, Duration::from_millis(lasts));
         logging.map_err(|error| Status::resource_exhausted(error.to_string()))?;
         Ok(Response::new(Logging { sidecars: self.count_reporting_sidecars(&service) }))
@@ -145,8 +146,8 @@ impl Traffic for TrafficService {
     async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
         self.require_same_cluster(&request)?;
         let TryRequest { workload, address, dry_run } = request.into_inner();
-        let (workload, address) =
-            (parse::<WorkloadName>("workload", &workload)?, parse::<IpAddr>("address", &address)?);
+        let workload = parse::<WorkloadName>("workload", &workload)?;
+        let address = parse::<IpAddr>("address", &address)?;
         let dry_run_result = self.attached.dry_run(&workload, address, dry_run.unwrap_or_default()).await;
         dry_run_result.map(Response::new).ok_or_else(|| Status::not_found("no such sidecar answers here"))
     }

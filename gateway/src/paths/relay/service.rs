@@ -57,7 +57,8 @@ impl relay_server::Relay for RelayService {
     type AttachStream = ReceiverStream<Result<DialBack, Status>>;
 
     async fn attach(&self, request: Request<Streaming<Heartbeat>>) -> Result<Response<Self::AttachStream>, Status> {
-        let (caller, registry) = (caller::calling_gateway(&request)?, self.relay.0.registry.borrow().clone());
+        let caller = caller::calling_gateway(&request)?;
+        let registry = self.relay.0.registry.borrow().clone();
         let member = match &caller.id().principal {
             Principal::Gateway(gateway) => registry.member(caller.cluster(), gateway),
             Principal::Workload(_) => None,
