@@ -23,7 +23,7 @@ verify:
     .ci/run --full
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
-nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "20")
+nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/macos
@@ -60,6 +60,14 @@ sim-calls SEED:
 sim-calls-nightly SEEDS="1000":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::no_seed -- --nocapture
     SIM_SEEDS=20 cargo test --workspace --lib simulation::standby
+
+# The simulation of the links between gateways from one seed, with its events
+sim-links SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::links -- --nocapture
+
+# Many seeds
+sim-links-nightly SEEDS="50":
+    SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::links -- --nocapture
 
 # The fixed faults of an active site, with one seed
 sim-standby SEED:

@@ -20,25 +20,25 @@ use super::network::Network;
 use super::{check_seeds, seeds};
 
 /// The number of seeds that `cargo test` runs by default.
-const SEEDS: u64 = 2;
+const SEEDS: u64 = 1;
 const ROUNDS: usize = 2;
 
 /// The time after which the calls of a storm have ended, if its faults have.
 const STORM_CALLS_DURATION: Duration = Duration::from_secs(30);
 /// The idle time at the end, and its last part, in which messages are counted.
-const IDLE_DURATION: Duration = Duration::from_secs(480);
+const IDLE_DURATION: Duration = Duration::from_secs(360);
 const COUNTED_DURATION: Duration = Duration::from_secs(120);
 /// The most messages that an idle guest sends and receives in a minute, and behind a NAT that forgets flows sooner than
 /// the usual heartbeat.
-const IDLE_MESSAGES_MAX: usize = 100;
-const IDLE_MESSAGES_BEHIND_FORGETFUL_NAT_MAX: usize = 300;
+const IDLE_MESSAGES_MAX: usize = 80;
+const IDLE_MESSAGES_BEHIND_FORGETFUL_NAT_MAX: usize = 160;
 
 /// The time in which a restarted hub relays to its guests again, plus so many round trips.
 const REATTACH_WITHIN: (Duration, u32) = (Duration::from_secs(2), 12);
 /// How long a guest's connections are refused when it is first called.
-const REFUSAL_DURATION: Duration = Duration::from_millis(1_500);
+const REFUSAL_DURATION: Duration = Duration::from_millis(700);
 /// The time in which a first call succeeds, and its destination is watched, plus so many round trips.
-const FIRST_CALL_WITHIN: (Duration, u32) = (Duration::from_millis(2_300), 12);
+const FIRST_CALL_WITHIN: (Duration, u32) = (Duration::from_millis(1_200), 9);
 
 fn run(seed: u64) -> Oracle {
     Network::run(seed, async |network| {
@@ -77,7 +77,7 @@ async fn storm(topology: &Arc<Topology>) {
     tokio::join!(join_all(faults), join_all(calls));
 }
 
-/// Calls an idle guest past an obstacle that no gateway has noticed yet.
+/// Calls an idle guest. Unless a voter dials it, the call meets an obstacle that no gateway has noticed yet.
 async fn call_for_the_first_time(topology: &Arc<Topology>) {
     let (caller, callee) = random_pair(topology, &GUESTS);
     if !topology.oracle().can_dial(caller, callee) {
@@ -95,7 +95,10 @@ async fn call_for_the_first_time(topology: &Arc<Topology>) {
         let has_stream = peers.wait_for(|peers| peers.get(&callee).is_some_and(|peer| peer.has_health_stream()));
         tokio::time::timeout(2 * within, has_stream).await.is_ok()
     };
-    let (is_answered, is_watched) = tokio::join!(topology.call(caller, callee), watched);
+    // A cluster that is only next in line is watched without a call, whose own dials could hide a lost dial-back.
+    let is_called = topology.network.one_of(&[false, true]);
+    let answered = async { !is_called || topology.call(caller, callee).await };
+    let (is_answered, is_watched) = tokio::join!(answered, watched);
     let took = began.elapsed();
     topology.log(format!("the first call from {caller} to {callee} took {took:?}"));
     if !is_answered || !is_watched || took > within {
@@ -110,7 +113,8 @@ async fn restart_hub(topology: &Arc<Topology>) {
     let hub = topology.network.one_of(&VOTERS[..2]);
     let outage = Duration::from_millis(topology.network.one_of(&[500, 2_300, 30_000]));
     let is_attached = |guest: &NodeId| topology.gateway(hub).relay.watch_attachments().borrow().contains_key(guest);
-    let attached: Vec<NodeId> = GUESTS.into_iter().filter(is_attached).collect();
+    let needs_hub = |guest: &NodeId| is_attached(guest) || !topology.oracle().can_dial(hub, *guest);
+    let attached: Vec<NodeId> = GUESTS.into_iter().filter(needs_hub).collect();
     topology.restart(hub, outage).await;
 
     let began = Instant::now();

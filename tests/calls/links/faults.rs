@@ -39,13 +39,13 @@ pub(super) async fn inject_one(topology: &Arc<Topology>) {
 
 fn freeze(topology: &Topology, hub: NodeId, duration: Duration) {
     topology.log(format!("{hub} is frozen for {duration:?}"));
-    topology.oracle().disturb_gateway(hub, duration);
+    topology.oracle().silence_gateway(hub, duration);
     topology.network.freeze(topology.gateway(hub).pid, Instant::now() + duration);
 }
 
 fn isolate(topology: &Topology, node: NodeId, duration: Duration) {
     topology.log(format!("{node} is cut off for {duration:?}"));
-    topology.oracle().disturb_gateway(node, duration);
+    topology.oracle().silence_gateway(node, duration);
     drop_all_packets(topology, node, duration);
 }
 

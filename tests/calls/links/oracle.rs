@@ -1,6 +1,7 @@
 //! The truth about the network, against which the gateways' tables are judged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use isthmus_model::health::{PeerTable, Reach};
@@ -11,7 +12,12 @@ use super::topology::{ALL, VOTERS};
 
 /// The time in which a gateway sees another one as up, once they have a path. It counts from the end of an outage plus
 /// a quarter of its length, which is the backoff of an idle link.
-pub(super) const FIND_WITHIN: Duration = Duration::from_secs(45);
+pub(super) const FIND_WITHIN: Duration = Duration::from_secs(25);
+
+/// The time after which a gateway that sends nothing is not up any more: between voters, and for any gateway that has
+/// its hubs. The latter allows for a first call just before a hub has noticed.
+const VOTER_LOST_WITHIN: Duration = Duration::from_millis(2_500);
+const LOST_WITHIN: Duration = Duration::from_secs(35);
 
 /// Two gateways, the lower id first.
 type Link = (NodeId, NodeId);
@@ -27,6 +33,8 @@ pub(super) struct Oracle {
     undialable: BTreeSet<(NodeId, NodeId)>,
     /// The time from which each link counts as working.
     stable_from: BTreeMap<Link, Instant>,
+    /// The time in which each gateway last sent nothing.
+    silences: BTreeMap<NodeId, Range<Instant>>,
     /// For each observer and peer that it does not see as up: since when, and the last verdict.
     lost: BTreeMap<(NodeId, NodeId), (Instant, Reach)>,
     slowest_find: Duration,
@@ -66,6 +74,12 @@ impl Oracle {
         }
     }
 
+    /// Records that a gateway sends nothing from now on for `outage`.
+    pub(super) fn silence_gateway(&mut self, node: NodeId, outage: Duration) {
+        self.disturb_gateway(node, outage);
+        self.silences.insert(node, Instant::now()..Instant::now() + outage);
+    }
+
     /// The time from which all links have worked for [`FIND_WITHIN`].
     pub(super) fn calm_from(&self) -> Instant {
         *self.stable_from.values().max().expect("every start disturbs links") + FIND_WITHIN
@@ -86,7 +100,23 @@ impl Oracle {
     /// Whether every path that `from` may be using has worked for so long that it must have been found.
     pub(super) fn has_settled_path(&self, from: NodeId, to: NodeId) -> bool {
         let has_direct_path = self.can_dial(from, to) && self.stable_for(from, to) > FIND_WITHIN;
-        has_direct_path || self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
+        has_direct_path || self.have_all_paths_settled(from, to)
+    }
+
+    fn have_all_paths_settled(&self, from: NodeId, to: NodeId) -> bool {
+        self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
+    }
+
+    /// Whether `peer` has been silent for so long that `observer` must have noticed.
+    fn must_have_noticed_silence(&self, observer: NodeId, peer: NodeId) -> bool {
+        let Some(silence) = self.silences.get(&peer).filter(|silence| silence.contains(&Instant::now())) else {
+            return false;
+        };
+        if VOTERS.contains(&observer) && VOTERS.contains(&peer) {
+            return silence.start.elapsed() > VOTER_LOST_WITHIN;
+        }
+        let mut hubs = VOTERS.into_iter().filter(|hub| *hub != observer && *hub != peer);
+        silence.start.elapsed() > LOST_WITHIN && hubs.all(|hub| self.stable_for(observer, hub) > LOST_WITHIN)
     }
 
     /// Judges the table of the gateway `observer`.
@@ -99,6 +129,12 @@ impl Oracle {
                 if reach == Reach::Down && self.has_settled_path(observer, peer) {
                     self.violate(format!("{observer} calls {peer} down, although its path works"));
                 }
+                if reach == Reach::Unknown && self.have_all_paths_settled(observer, peer) {
+                    self.violate(format!("{observer} has lost track of {peer}, although all paths work"));
+                }
+            }
+            if reach == Reach::Up && self.must_have_noticed_silence(observer, peer) {
+                self.violate(format!("{observer} still sees the silent {peer} as up"));
             }
 
             let mut lost_at = before.map_or_else(Instant::now, |(since, _)| since);

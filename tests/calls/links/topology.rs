@@ -205,7 +205,7 @@ impl Topology {
             return;
         }
         self.log(format!("{node} is killed for {outage:?}"));
-        self.oracle().disturb_gateway(node, outage);
+        self.oracle().silence_gateway(node, outage);
         self.network.kill(pid);
         sleep(outage).await;
         self.launch(node, address);
