@@ -255,7 +255,7 @@ fn members_are_right(plan: &LocalityPlan, facts: &HashMap<SocketAddr, Fact>) {
             let level = || facts.values().filter(|other| other.proximity == fact.proximity && other.is_reachable);
             let free: f64 = level().filter(|other| !other.is_suspected).map(|other| other.instances).sum();
             let all: f64 = level().map(|other| other.instances).sum();
-            assert!(free < 0.501 * all, "{free} of {all} are free of suspicion");
+            assert!(free < 0.501 * all, "{free} of {all} are no suspects");
         }
     }
     let well = facts.iter().filter(|(_, fact)| fact.is_reachable && !fact.is_suspected);

@@ -263,16 +263,18 @@ pub fn failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
     if service.remotes.len() <= FAILOVER_CLUSTERS_MAX {
         return service.remotes.iter().map(|remote| remote.cluster.name.clone()).collect();
     }
-    let is_doubtful =
+    let has_no_gateway_up =
         |remote: &&RemoteBackend| !remote.cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
     let recovered = |remote: &RemoteBackend| {
         let mut remote = RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() };
         Arc::make_mut(&mut remote.cluster).gateways.values_mut().for_each(|gateway| gateway.reach = Reach::Up);
         remote
     };
-    let doubtful =
-        Service { remotes: service.remotes.iter().filter(is_doubtful).map(recovered).collect(), ..service.clone() };
-    [service, &doubtful].into_iter().flat_map(first_failover_clusters).collect()
+    let if_recovered = Service {
+        remotes: service.remotes.iter().filter(has_no_gateway_up).map(recovered).collect(),
+        ..service.clone()
+    };
+    [service, &if_recovered].into_iter().flat_map(first_failover_clusters).collect()
 }
 
 fn first_failover_clusters(service: &Service) -> BTreeSet<ClusterName> {

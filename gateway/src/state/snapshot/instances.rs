@@ -43,10 +43,11 @@ impl GatewaySnapshot {
             )
         };
         // A cluster without virtual addresses is unaffected: it calls by name only, through its forward proxies.
-        let is_doubtful =
+        let may_be_unroutable =
             self.config.flat_network != Some(true) && (is_on_kubernetes || self.config.vip_range.is_some());
-        let real =
-            service.instances().filter(move |(of, one)| is_doubtful && !one.addressable && **of != self.config.cluster);
+        let real = service
+            .instances()
+            .filter(move |(of, one)| may_be_unroutable && !one.addressable && **of != self.config.cluster);
         let reason = "resolves to its real address, which no gateway serves";
         waiting.chain(real.map(move |(cluster, one)| UnreachableInstance {
             cluster,

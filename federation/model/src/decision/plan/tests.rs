@@ -242,7 +242,7 @@ fn when_nothing_is_usable_suspicion_is_ignored() {
     let service = service(1, 1, vec![remote(1, OtherRegion, &[Down], 1, 1)]);
     assert_eq!(shares(&plan(&service, PORT, |_| false)), [(SameCluster, 1_000)]);
     let down = self::service(0, 0, vec![remote(1, OtherRegion, &[Down], 1, 1)]);
-    assert_eq!(shares(&plan(&down, PORT, |_| false)), [(OtherRegion, 1_000)], "that it is down is suspicion too");
+    assert_eq!(shares(&plan(&down, PORT, |_| false)), [(OtherRegion, 1_000)], "a cluster that is down is tried too");
 }
 
 #[test]
