@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_allowance_is_spent_at_once_and_regained_over_time() {
+    fn allowance_permits_a_bounded_burst_and_refills_over_time() {
         let mut allowance = Allowance::default();
         let answers = |allowance: &mut Allowance, now_ms| (0..1_000).filter(|_| allowance.spend(1_024, now_ms)).count();
         assert_eq!(answers(&mut allowance, 0), 256);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn small_answers_are_free_and_neighbours_share() {
+    fn rate_limit_is_per_network_and_exempts_small_answers() {
         let limit = ResponseRateLimit::default();
         let flood =
             |source: &str| (0..10_000).filter(|_| limit.admit(source.parse().expect("valid"), 50, 1_024)).count();

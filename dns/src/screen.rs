@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_has_one_question_and_little_else() {
+    fn query_with_unexpected_section_counts_gets_formerr() {
         for counts in [[1, 0, 0, 0], [1, 0, 0, 1], [1, 0, 0, 2]] {
             assert_eq!(screen(&header(RD, counts)), Screened::Query);
         }

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn upstreams_are_addresses_and_few() {
+    fn invalid_or_too_many_upstreams_are_rejected() {
         assert!(check_upstreams(&[at("192.0.2.1:53"), at("[2001:db8::1]:53")]).is_ok());
         for bad in ["0.0.0.0:53", "192.0.2.1:0"] {
             assert!(matches!(check_upstreams(&[at(bad)]), Err(DnsError::UpstreamInvalid(_))), "{bad}");

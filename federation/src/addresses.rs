@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_rests_from_when_its_service_was_withdrawn() {
+    async fn vip_quarantine_starts_when_its_service_is_withdrawn() {
         let service = |name: &str| -> ServiceName { format!("shop/{name}").parse().expect("valid") };
         let first = service("first");
         let second = service("second");

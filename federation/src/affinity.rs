@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_hash_switches_with_the_last_gateway_and_never_back() {
+    async fn portable_hash_is_enabled_once_all_gateways_support_it_and_stays_enabled() {
         let directory = tempfile::tempdir().expect("a directory");
         let data = DataDir::open(directory.path()).expect("opens");
         let registry = watch::Sender::new(founded());

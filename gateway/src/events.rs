@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cluster_that_is_down_for_a_second_is_no_event() {
+    async fn one_second_outage_records_no_event() {
         assert!(!is_recorded(Duration::from_secs(1)).await);
         assert!(is_recorded(Duration::from_secs(3)).await);
     }

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn data_planes_report_more_often_while_somebody_looks() {
+    async fn report_interval_shortens_while_traffic_is_being_viewed() {
         let live = Live::default();
         assert_eq!(live.report_interval(), REPORT_INTERVAL);
         let changes = tokio::spawn({

@@ -371,7 +371,7 @@ mod tests {
     use crate::fetch::tests::{on_loopback, provider};
 
     #[test]
-    fn redirects_lead_to_addresses_or_paths() {
+    fn redirect_location_may_be_a_url_or_an_absolute_path() {
         let location = http::HeaderValue::from_static;
         for (to, expected) in [("/b", "https://a.example:8443/b"), ("https://c.example/d", "https://c.example/d")] {
             let led = redirected("https://a.example:8443/x/y", Some(&location(to)));
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn programs_are_fetched_by_https_and_redirects_are_followed() {
+    async fn wasm_modules_are_fetched_over_https_with_redirects() {
         let (answers, watched) = watch::channel(BTreeMap::new());
         let (address, tls) = provider(watched).await;
         let outside = on_loopback(tls);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_ingress_waits_for_a_program_until_its_fetch_has_failed() {
+    async fn ingress_waits_for_a_plugin_module_until_its_fetch_fails() {
         let name = NamespacedName::try_from("shop/login".to_owned()).expect("valid");
         let mut view = View::clone(&crate::fixture::gateway_and_client().0.view());
         view.plugins.insert(name.clone(), object("oci://login".to_owned(), Selector::Ingress));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_cannot_take_the_room_that_others_need() {
+    fn one_namespace_cannot_exhaust_the_plugin_limits() {
         let name = |name: String| NamespacedName::try_from(name).expect("valid");
         let flood = (0..100).map(|number| (name(format!("other/{number:02}")), format!("file://{number}")));
         let all = flood.chain([(name("shop/login".to_owned()), "file://login".to_owned())]);
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_may_have_spaces() {
+    fn program_key_url_may_contain_spaces() {
         let ProgramKey { digest, secret, url } = parse_program_key(" shop/login file://my filter.wasm");
         assert_eq!(
             (digest, secret.map(|name| name.name), url),

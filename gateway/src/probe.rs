@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_fails_when_it_refuses_or_is_silent_for_long() {
+    fn endpoint_fails_on_refusal_or_consecutive_timeouts() {
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
         let mut misses = Misses::default();
         let addresses = BTreeMap::from([(address, false)]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_changes_no_verdict_on_a_failed_endpoint() {
+    fn failed_endpoint_stays_failed_across_a_restart_until_it_recovers() {
         use TcpProbeResult::{Accepted, Refused, Silence};
 
         let address = SocketAddr::from(([10, 0, 0, 1], 80));

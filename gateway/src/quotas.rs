@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn gateways_divide_a_limit_and_then_their_sidecars() {
+    fn global_limit_is_divided_among_gateways_and_then_their_sidecars() {
         let quotas = quotas(None);
         let first = quotas.register_data_plane();
         let second = quotas.register_data_plane();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_gateway_keeps_its_part_only_while_it_may_use_it() {
+    fn lost_gateways_quota_share_is_reserved_only_without_a_quorum() {
         let long_ago = Instant::now().checked_sub(GATEWAY_USAGE_TTL).expect("the machine runs longer");
         for (stale_since, expected) in [(None, 100), (Some(UnixMillis(1)), 50)] {
             let quotas = quotas(stale_since);

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_count_only_when_they_are_the_new_roots_and_in_use() {
+    fn gateway_counts_as_reissued_only_when_it_uses_the_new_roots_certificates() {
         let mut registry = Registry::default();
         let founder = fixture::introduction("us-east", "gw-1", "r1", 1);
         apply(&mut registry, fixture::found("acme.mesh".parse().expect("valid"), founder));

@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_service_that_changes_only_the_other_ports_are_opened_and_closed() {
+    fn port_change_opens_and_closes_only_the_affected_listeners() {
         let mut wanted = DesiredListeners::default();
         let catalog = |ports: &[(u16, u16)]| {
             let import = Import { ports: ports.iter().copied().collect(), ..Import::default() };
@@ -469,7 +469,7 @@ mod tests {
 
     /// Two gateways may assign the same port before one of them learns that it has lost the leadership.
     #[tokio::test]
-    async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
+    async fn withdrawing_a_conflicting_service_keeps_the_owners_listener() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let mut vips = VipListeners::with_limits(plane, ListenerLimits::PUBLIC);

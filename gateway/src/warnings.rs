@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_ones_are_kept() {
+    fn recent_warnings_are_bounded_in_count_and_length() {
         (0..LINES_MAX + 7).for_each(|number| {
             RecentWarnings.write_all(format!("{number} {}\n", "x".repeat(2_000)).as_bytes()).expect("room")
         });

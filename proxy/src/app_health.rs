@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_status_is_the_applications() {
+    async fn http_probe_returns_the_applications_status() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let application = tokio::spawn(async move {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grpc_servers_are_asked_whether_they_serve() {
+    async fn grpc_probe_uses_the_health_checking_protocol() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         tokio::spawn(async move {

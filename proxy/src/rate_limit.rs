@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn each_period_lets_as_many_through_as_the_limit_says() {
+    fn limiter_admits_the_configured_number_of_requests_per_period() {
         let limiter = RateLimiter::default();
         let limit = limit(3, Duration::from_secs(1));
         let start = Instant::now();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn countless_clients_share_a_count() {
+    fn clients_beyond_the_table_limit_share_one_counter() {
         let limiter = RateLimiter::default();
         let limit = limit(1, Duration::from_secs(1));
         let now = Instant::now();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counts_of_one_namespace_take_no_place_from_another() {
+    fn one_namespace_cannot_exhaust_the_counter_table() {
         let limiter = RateLimiter::default();
         let own = limit(1, Duration::from_secs(60));
         let now = Instant::now();

@@ -93,13 +93,13 @@ fn assert_guest_cost_is_flat(size: usize) {
 }
 
 #[test]
-fn a_guest_costs_the_same_among_twenty_gateways() {
+fn guest_message_rate_stays_flat_with_twenty_gateways() {
     assert_guest_cost_is_flat(20);
 }
 
 #[test]
 #[ignore = "needs an optimized build: `just sim-fleet` runs it"]
-fn a_guest_costs_the_same_among_the_most_gateways() {
+fn guest_message_rate_stays_flat_at_the_gateway_limit() {
     assert_guest_cost_is_flat(std::env::var("SIM_GATEWAYS").map_or(NODES_MAX, |size| size.parse().expect("a number")));
 }
 

@@ -78,7 +78,7 @@ fn check_seeds(seeds: &Range<u64>, recipe: &str, check: impl Fn(u64) -> Result<(
 }
 
 #[test]
-fn no_seed_loses_or_misleads_a_call() {
+fn no_seed_loses_or_misroutes_a_call() {
     let seeds = seeds(SEEDS);
     check_seeds(&seeds, "sim-calls", |seed| {
         let ledger = run(seed);

@@ -73,7 +73,7 @@ async fn restart_at(world: &Arc<World>, program: Program, host: Host, millis: u6
 }
 
 #[test]
-fn short_losses_do_not_add_up() {
+fn repeated_short_outages_do_not_open_the_standby() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
         expect(kind, None, async |world| {
             for millis in [400, 400, 400, 900, 900, 1_500] {
@@ -92,7 +92,7 @@ fn calls_wait_for_a_short_restart() {
 }
 
 #[test]
-fn gateway_that_restarts_beside_a_silent_one_keeps_the_calls() {
+fn restart_of_one_gateway_while_another_is_unreachable_does_not_open_the_standby() {
     expect(Kind::Stock, None, async |world| {
         let restart = restart_at(world, Program::Gateway, GATEWAYS[2], 1_700);
         tokio::join!(cut_link(world, GATEWAYS[1], 6_000), restart);
@@ -100,7 +100,7 @@ fn gateway_that_restarts_beside_a_silent_one_keeps_the_calls() {
 }
 
 #[test]
-fn silent_site_is_left_after_the_delay_and_until_it_answers() {
+fn unreachable_site_fails_over_after_the_standby_delay_until_it_recovers() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
         expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, GATEWAYS[3], 20_000).await);
     }
@@ -114,14 +114,14 @@ fn site_that_a_relay_still_reaches_keeps_the_calls() {
 }
 
 #[test]
-fn site_that_refuses_connections_is_left_after_the_delay() {
+fn site_that_refuses_connections_fails_over_after_the_standby_delay() {
     for program in [Program::Gateway, Program::Application] {
         expect(Kind::OrderOverTcp, Some(&[3.0..6.0, 8.0..21.0]), async |world| restart(world, program, 10_000).await);
     }
 }
 
 #[test]
-fn standby_that_answers_first_after_the_callers_own_outage_gets_no_call() {
+fn callers_own_outage_does_not_open_a_standby_that_recovers_first() {
     expect(Kind::ImpatientOrder, None, async |world| {
         let cut = |gateway: usize, millis| cut_link(world, GATEWAYS[gateway], millis);
         tokio::join!(cut(1, 12_000), cut(2, 12_000), cut(3, 13_000));

@@ -48,7 +48,7 @@ fn allocations(runtime: &Runtime, outbound: SocketAddr) -> u64 {
 }
 
 #[test]
-fn a_request_through_one_sidecar_allocates_no_more_than_it_did() {
+fn request_through_one_sidecar_stays_within_its_allocation_budget() {
     let runtime = Builder::new_current_thread().enable_all().build().expect("built");
     let app = application();
     let federation = Federation::found(&["us-east"]);
@@ -59,7 +59,7 @@ fn a_request_through_one_sidecar_allocates_no_more_than_it_did() {
 }
 
 #[test]
-fn a_request_through_two_sidecars_allocates_no_more_than_it_did() {
+fn request_through_two_sidecars_stays_within_its_allocation_budget() {
     let runtime = Builder::new_current_thread().enable_all().build().expect("built");
     let app = application();
     let federation = Federation::found(&["us-east"]);

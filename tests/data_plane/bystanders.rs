@@ -54,7 +54,7 @@ async fn answer(stream: TcpStream) -> std::io::Result<()> {
 /// Row 5 of the hostile inputs.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs 12000 open files"]
-async fn clients_that_do_not_read_stall_nobody_else() {
+async fn clients_that_do_not_read_do_not_stall_other_clients() {
     raise_file_limit();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app().await, echo().await).await;
@@ -132,7 +132,7 @@ async fn say(streams: &mut [TcpStream]) {
 /// The server may speak first, so each connection to a virtual address opens an upstream connection at once.
 /// Connections beyond the service's limit are closed, not queued.
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_have() {
+async fn idle_connections_to_a_vip_count_against_the_services_connection_limit() {
     let _files = MANY_FILES_LOCK.lock().await;
     let federation = Federation::found(&["us-east"]);
     let bare = endpoint("shop/legacy", app().await, echo().await, None);

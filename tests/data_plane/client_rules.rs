@@ -53,7 +53,7 @@ async fn local_instances(outbound: SocketAddr, clients: u32) -> BTreeMap<u32, St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_stay_with_an_instance_and_few_move_when_another_one_comes() {
+async fn cookie_affinity_is_stable_and_a_new_instance_moves_few_clients() {
     let federation = Federation::found(&["us-east"]);
     let tcp = echo().await;
     let mut endpoints = Vec::new();

@@ -58,7 +58,7 @@ async fn an_identity_cannot_be_forged_through_a_connect_to_an_http_port() {
 
 /// The CONNECT's target decides, for routing and policy.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_within_a_connect_does_not_lead_elsewhere() {
+async fn host_header_inside_a_connect_tunnel_does_not_change_the_destination() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app("local").await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;
@@ -81,7 +81,7 @@ async fn a_host_within_a_connect_does_not_lead_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http2_within_a_connect_is_requests_too() {
+async fn http2_inside_a_connect_tunnel_is_proxied_as_requests() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app("local").await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;
@@ -127,7 +127,7 @@ async fn http2_connect_tunnels_count_as_connections() {
 
 /// The caller's data plane may not check: it may be older, or another implementation.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_landing_side_refuses_connect_to_a_port_that_speaks_http() {
+async fn inbound_proxy_refuses_connect_to_an_http_port() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let bare = endpoint("shop/legacy", app("bare").await, echo().await, None);

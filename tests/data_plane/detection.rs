@@ -64,7 +64,7 @@ async fn ways(federation: &Federation, application: SocketAddr) -> Vec<Way> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_are_requests_and_their_claims_are_not_believed() {
+async fn detected_http_is_proxied_as_requests_and_forged_identity_is_replaced() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, app("app").await).await {
         let request = |path| format!("GET {path} HTTP/1.1\r\nHost: as-the-client-calls-it\r\n{FORGED}\r\n");
@@ -123,7 +123,7 @@ async fn greeter() -> SocketAddr {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_may_speak_first() {
+async fn server_first_protocol_works_with_protocol_detection() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, greeter().await).await {
@@ -159,7 +159,7 @@ async fn http2_app() -> SocketAddr {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_application_gets_the_version_that_its_client_speaks() {
+async fn detected_http2_reaches_the_application_as_http2() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, http2_app().await).await {
@@ -183,7 +183,7 @@ async fn an_application_gets_the_version_that_its_client_speaks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connect_may_hold_either() {
+async fn connect_tunnel_to_an_undeclared_port_carries_http_or_tcp() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app("app").await, echo().await).await;
     local.unsay();
@@ -212,7 +212,7 @@ async fn a_connect_may_hold_either() {
 
 /// Brokers, databases and mail servers get such lines from their clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_look_like_fields_or_requests_pass_unread() {
+async fn tcp_data_that_resembles_http_passes_unchanged() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let long = format!("{} HTTP/1.1\r\n", "a".repeat(100_000));
     for way in ways(&federation, echo().await).await {
@@ -278,7 +278,7 @@ async fn a_handshake_without_a_line_ending_is_forwarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_comes_haltingly_is_a_request() {
+async fn slowly_sent_request_is_detected_as_http() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, app("app").await).await {
@@ -317,7 +317,7 @@ async fn one_at_a_time() -> SocketAddr {
 /// The connection that waits for a server to speak must not be all that such an application looks at. And HTTP/1.0
 /// needs no host.
 #[tokio::test(start_paused = true)]
-async fn a_client_that_hesitates_does_not_stall_an_application_that_takes_one_at_a_time() {
+async fn slow_client_does_not_deadlock_a_single_connection_server() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, one_at_a_time().await).await {

@@ -180,7 +180,7 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sidecars_that_refuse_the_names_of_instances_are_reached() {
+async fn old_sidecars_that_reject_per_instance_sni_are_still_reached() {
     let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
     // As those of version 0.1.0 do.
     let refusing = turning(&federation, Turn::Away).await;
@@ -195,7 +195,7 @@ async fn sidecars_that_refuse_the_names_of_instances_are_reached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
+async fn caller_with_one_session_fails_over_from_a_frozen_sidecar() {
     pace_clock();
     let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
     for is_tunnel in [false, true] {

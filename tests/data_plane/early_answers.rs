@@ -44,7 +44,7 @@ async fn upload(outbound: SocketAddr, host: &str, megabytes: usize) -> Option<St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_early_answer_to_an_upload_is_passed_on_and_held_against_nobody() {
+async fn early_response_to_an_upload_is_forwarded_without_ejection_or_retry() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let hasty = hasty_app().await;
     let bare = endpoint("shop/legacy", hasty, hasty, None);
@@ -82,7 +82,7 @@ async fn a_refused_upload_gets_its_response() {
 
 /// An application that breaks off without an answer did not answer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_upload_without_an_answer_is_still_a_failure() {
+async fn upload_aborted_by_the_application_without_a_response_gets_502() {
     let federation = Federation::found(&["us-east"]);
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let rude = listener.local_addr().expect("bound");

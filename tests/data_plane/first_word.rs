@@ -150,7 +150,7 @@ async fn a_refused_request_fails_over_unless_repeating_it_is_unsafe() {
 /// The other cluster's gateway may pass sessions to a new instance before the caller learns its identity from the
 /// registry. The caller then rejects the instance and has no other destination.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_answers_before_it_is_known_is_waited_for() {
+async fn request_is_retried_until_the_view_has_a_new_instances_identity() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");

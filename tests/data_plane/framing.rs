@@ -66,7 +66,7 @@ pub(crate) async fn ask(outbound: &Outbound, line: &str, rest: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_malformed_upload_is_the_clients_fault_alone() {
+async fn malformed_upload_gets_400_and_does_not_count_against_the_instance() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, _requests) = scripted(FINE).await;
     for east in ways(&federation, app).await {
@@ -137,7 +137,7 @@ async fn an_invalid_response_reaches_no_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bodies_and_trailers_arrive_and_claims_in_trailers_do_not() {
+async fn body_and_trailers_are_forwarded_without_identity_trailers() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, mut requests) = scripted(FINE).await;
     for east in ways(&federation, app).await {

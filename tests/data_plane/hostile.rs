@@ -14,7 +14,7 @@ use crate::federation::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_but_the_federation_is_proxied() {
+async fn forward_proxy_refuses_destinations_outside_the_federation() {
     let federation = Federation::found(&["us-east"]);
     let east = federation.outbound("us-east", reviews(vec![], vec![])).await;
     let secret = app("secret").await;
@@ -40,7 +40,7 @@ async fn nothing_but_the_federation_is_proxied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hostile_first_contact_with_a_sidecar_ends_within_its_bound() {
+async fn invalid_or_stalled_handshakes_with_a_sidecar_are_closed_in_time() {
     let _files = MANY_FILES_LOCK.lock().await;
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);

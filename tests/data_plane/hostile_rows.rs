@@ -286,7 +286,7 @@ async fn malformed_or_misdirected_http2_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn http2_bodies_that_differ_from_their_announcement() {
+async fn http2_bodies_with_wrong_length_or_invalid_trailers_are_rejected() {
     pace_clock();
     let surfaces = Surfaces::start().await;
     for way in Way::all() {
@@ -337,7 +337,7 @@ async fn data_sent_before_a_tunnel_opens_is_held() {
 
 /// Row 12: a session is only for the service in its server name, and for clients with a certificate of the federation.
 #[tokio::test(start_paused = true)]
-async fn strangers_and_the_misdirected_get_no_session() {
+async fn untrusted_certificate_or_wrong_sni_gets_no_session() {
     pace_clock();
     let surfaces = Surfaces::start().await;
     let stranger = Federation::found(&["us-east"]).identity("us-east", "shop/productpage");

@@ -14,7 +14,7 @@ const HINTED: &str = "HTTP/1.1 103 Early Hints\r\nLink: </style.css>; rel=preloa
                       HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hints_reach_the_client_before_the_response() {
+async fn early_hints_reach_the_client_before_the_final_response() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, _requests) = scripted(HINTED).await;
     for east in ways(&federation, app).await {
@@ -26,7 +26,7 @@ async fn hints_reach_the_client_before_the_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_invalid_target_arrives_as_a_valid_uri() {
+async fn invalid_characters_in_the_request_target_are_percent_encoded() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, mut requests) = scripted(FINE).await;
     for east in ways(&federation, app).await {
@@ -73,7 +73,7 @@ async fn choosy(bytes: watch::Sender<usize>) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_is_sent_when_the_application_wants_it() {
+async fn expect_100_continue_is_decided_by_the_application() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (bytes, came) = watch::channel(0);
     let app = choosy(bytes).await;

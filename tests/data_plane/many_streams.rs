@@ -44,7 +44,7 @@ async fn patient_app() -> (SocketAddr, watch::Receiver<u32>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_stay_do_not_hold_up_the_others() {
+async fn long_lived_streams_do_not_block_other_requests() {
     let _files = MANY_FILES_LOCK.lock().await;
     let federation = Federation::found(&["us-east"]);
     let (app, mut staying) = patient_app().await;

@@ -193,7 +193,7 @@ async fn a_canary_gets_matching_requests_and_changes_apply_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn paths_are_matched_in_one_form_and_passed_on_as_written() {
+async fn paths_are_matched_normalized_and_forwarded_unnormalized() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     // Without routes, paths go as they are.
@@ -290,7 +290,7 @@ async fn a_redirect_defaults_to_the_called_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mistakes_of_a_route_are_told_apart_from_a_service_that_is_down() {
+async fn misconfigured_route_returns_500_and_unavailable_service_503() {
     pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
@@ -330,7 +330,7 @@ async fn mistakes_of_a_route_are_told_apart_from_a_service_that_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_the_gateway_does_not_send_is_503() {
+async fn backend_missing_from_a_partial_view_returns_503() {
     let federation = Federation::found(&["us-east"]);
     let service = reviews(vec![endpoint(SERVICE, mirror("now").await, echo().await, None)], vec![]);
     let mut partial = federation.view("us-east", routed(&service, vec![rule(below("/"), to(&[(NEXT, 1)]))]));
@@ -344,7 +344,7 @@ async fn a_backend_that_the_gateway_does_not_send_is_503() {
 
 /// Clients without a sidecar, of a gateway's forward proxy and of a virtual address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_goes_by_the_routes_for_its_clients() {
+async fn gateway_applies_mesh_routes_to_clients_without_a_sidecar() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let canary = Match { headers: vec![has("x-canary", "1")], ..Match::default() };
@@ -367,7 +367,7 @@ async fn a_gateway_goes_by_the_routes_for_its_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_websocket_goes_where_a_get_would() {
+async fn websocket_upgrade_is_routed_like_a_get_request() {
     const SWITCHED: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
@@ -413,7 +413,7 @@ async fn a_websocket_goes_where_a_get_would() {
 
 /// gRPC is HTTP/2 with its status in the trailers.
 #[tokio::test(flavor = "multi_thread")]
-async fn grpc_goes_by_routes_and_keeps_its_trailers() {
+async fn grpc_follows_routes_and_keeps_its_trailers() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let workload = federation.workload_as("us-west", NEXT, grpc_app().await, echo().await, true).await;
     let http2 = |text: &str, service: Service| {
@@ -488,7 +488,7 @@ async fn grpc_app() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_field_sent_in_pieces_is_matched_as_a_whole() {
+async fn repeated_header_is_matched_by_its_combined_value() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let with = |headers: Vec<NameValueMatch>, query: Vec<NameValueMatch>| Match { headers, query, ..below("/") };
@@ -515,7 +515,7 @@ async fn a_field_sent_in_pieces_is_matched_as_a_whole() {
 }
 
 #[tokio::test]
-async fn server_wide_requests_follow_the_catch_all_rules() {
+async fn options_asterisk_request_follows_the_catch_all_rule() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     route(&client, vec![rule(below("/sub"), to(&[(SERVICE, 1)])), rule(below("/"), to(&[(NEXT, 1)]))]);
@@ -536,7 +536,7 @@ async fn server_wide_requests_follow_the_catch_all_rules() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_slow_is_held_against_no_instance() {
+async fn slow_client_gets_408_and_causes_no_ejection() {
     pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;

@@ -69,7 +69,7 @@ fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: Vec<Acces
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_request_passes_rules_for_tokens_or_routes_as_bytes() {
+async fn request_disguised_as_tcp_cannot_bypass_jwt_rules_or_routes() {
     let federation = Federation::found(&["us-east"]);
     for has_route in [false, true] {
         let mirror = echo().await;
@@ -271,7 +271,7 @@ async fn http_checker() -> SocketAddr {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_decides_by_http() {
+async fn http_ext_authz_allows_or_denies_and_honors_fail_open() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
@@ -320,7 +320,7 @@ async fn body_checker() -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_gets_the_start_of_a_body_and_the_application_all_of_it() {
+async fn ext_authz_gets_a_body_prefix_and_the_application_the_whole_body() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let to_admitted = vec![Pattern::of_texts("x-body").expect("valid")];
@@ -343,7 +343,7 @@ async fn a_service_gets_the_start_of_a_body_and_the_application_all_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_decides_about_the_requests_of_a_route() {
+async fn route_level_ext_authz_allows_or_denies_requests() {
     let federation = Federation::found(&["us-east"]);
     let client = mesh_routes::client(&federation).await;
     let checker = checker(http_checker().await);
@@ -396,7 +396,7 @@ async fn grpc_check(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_decides_by_grpc() {
+async fn grpc_ext_authz_allows_or_denies_requests() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");

@@ -24,7 +24,7 @@ use crate::federation::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_reaches_another_cluster_with_both_ends_proven() {
+async fn cross_cluster_request_carries_both_verified_identities() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -103,7 +103,7 @@ async fn connect_carries_tcp_with_half_close() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_local_application_is_replaced_for_every_method() {
+async fn requests_of_any_method_fail_over_from_a_dead_local_application() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let local = federation.workload("us-east", dead().await, dead().await).await;
@@ -124,7 +124,7 @@ async fn a_dead_local_application_is_replaced_for_every_method() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_sidecar_and_a_frozen_one_are_replaced() {
+async fn requests_fail_over_from_a_dead_or_frozen_sidecar() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -142,7 +142,7 @@ async fn a_dead_sidecar_and_a_frozen_one_are_replaced() {
 
 /// Longer than what is read before a request is sent.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_goes_elsewhere_if_the_application_has_stopped() {
+async fn large_upload_fails_over_from_a_stopped_application() {
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let west = federation.workload("us-west", dead().await, echo().await).await;
     let north = federation.workload("us-north", app("north").await, echo().await).await;
@@ -157,7 +157,7 @@ async fn an_upload_goes_elsewhere_if_the_application_has_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_one_gateway_another_instance_is_reached() {
+async fn retry_through_the_same_gateway_reaches_another_instance() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let gone = dead().await;
@@ -180,7 +180,7 @@ async fn behind_one_gateway_another_instance_is_reached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_session_is_not_taken_for_a_silent_one() {
+async fn idle_session_stays_open_and_is_reused() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -283,7 +283,7 @@ async fn idempotent_requests_are_retried_on_the_only_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_answers_for_instances_without_a_sidecar() {
+async fn gateway_terminates_mutual_tls_for_instances_without_a_sidecar() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let dead = dead().await;
     let alive = app("bare").await;
@@ -343,7 +343,7 @@ async fn in_flight_safe_requests_survive_the_loss_of_a_region() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_orderly_end_fails_no_request_of_any_method() {
+async fn graceful_shutdown_fails_no_request() {
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let north = federation.workload("us-north", app("north").await, echo().await).await;
@@ -377,7 +377,7 @@ async fn an_orderly_end_fails_no_request_of_any_method() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_does_not_outlive_the_certificate_or_the_trust_that_opened_it() {
+async fn open_session_is_refused_after_its_root_is_distrusted() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -395,7 +395,7 @@ async fn a_session_does_not_outlive_the_certificate_or_the_trust_that_opened_it(
 /// The far side looks at the certificate that opened a session before every request. When that one no longer
 /// counts and a newer one does, the request goes on a new session; nothing is held against the destination.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_is_over_costs_no_request_when_there_is_a_newer_certificate() {
+async fn request_on_a_distrusted_session_is_retried_with_the_newer_certificate() {
     let federation = Federation::found(&["us-east"]);
     let only = federation.workload("us-east", app("only").await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![only.endpoint.clone()], vec![])).await;
@@ -418,7 +418,7 @@ async fn a_session_that_is_over_costs_no_request_when_there_is_a_newer_certifica
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_virtual_address_is_one_service_whatever_the_client_calls_it() {
+async fn vip_routes_to_its_service_regardless_of_the_host_header() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -446,7 +446,7 @@ async fn a_virtual_address_is_one_service_whatever_the_client_calls_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http2_in_the_clear_is_taken_and_given() {
+async fn h2c_is_accepted_from_clients_and_sent_to_applications() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let h2c = http2_app().await;
     let west = federation.workload("us-west", h2c, echo().await).await;
@@ -497,7 +497,7 @@ async fn http2_app() -> std::net::SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_was_begun_with_an_earlier_certificate_gets_no_new_requests() {
+async fn certificate_renewal_moves_new_requests_to_a_new_session() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, mut begun) = counting_app("west").await;
     let west = federation.workload("us-west", app, echo().await).await;
@@ -519,7 +519,7 @@ async fn a_session_that_was_begun_with_an_earlier_certificate_gets_no_new_reques
 /// A peer that drains announces it and serves its requests to the end. None of them may be taken for lost, and sent
 /// again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_request_outlives_the_announced_end_of_its_session() {
+async fn slow_request_completes_once_on_a_draining_session() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let slow = listener.local_addr().expect("bound");

@@ -69,7 +69,7 @@ async fn a_request_is_sent_again_after_the_statuses_that_its_route_lists() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attempt_on_a_connection_that_was_kept_counts_too() {
+async fn attempt_on_a_reused_connection_counts_against_the_retry_limit() {
     let federation = Federation::found(&["us-east"]);
     let (address, count) = answering(&[503, 0, 503, 503, 503]).await;
     let service = reviews(vec![endpoint(SERVICE, address, echo().await, None)], vec![]);
@@ -81,7 +81,7 @@ async fn an_attempt_on_a_connection_that_was_kept_counts_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_that_takes_too_long_is_504() {
+async fn per_try_timeout_returns_504() {
     pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
@@ -96,7 +96,7 @@ async fn an_attempt_that_takes_too_long_is_504() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_gets_the_host_and_the_headers_that_its_route_says() {
+async fn route_rewrites_the_host_and_sets_backend_headers() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let set = |name, value| HeaderChange { set: vec![field(name, value)], ..HeaderChange::default() };
@@ -163,7 +163,7 @@ async fn a_mirror_gets_copies_that_the_client_does_not_notice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_of_permitted_origins_may_use_the_responses() {
+async fn cors_headers_are_sent_only_to_allowed_origins() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let below_example = TextMatch::Regex(r"https://.+\.example\.com".parse().expect("valid"));

@@ -193,7 +193,7 @@ async fn an_application_keeps_two_thousand_streams_open_on_one_connection() {
 
 /// At 80 ms of round trip, so that answers are on their way when nobody wants them any more.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_give_up_end_no_other_request() {
+async fn cancelled_requests_do_not_affect_others_on_the_session() {
     const AT_ONCE: usize = 400;
     const ROUNDS: usize = 25;
     let call = Call::begin(Duration::from_millis(40)).await;
@@ -234,7 +234,7 @@ async fn small_messages_wait_for_a_slow_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
+async fn briefly_frozen_gateway_fails_no_request() {
     let call = Call::begin(Duration::ZERO).await;
     let mut client = call.client().await;
     let mut download = get(&mut client, "/ticks").await;
@@ -254,7 +254,7 @@ async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
 
 /// If there is another region, repeatable requests fail over to it meanwhile.
 #[tokio::test(start_paused = true)]
-async fn requests_leave_a_gateway_that_stands_still() {
+async fn in_flight_requests_fail_over_from_a_frozen_gateway() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;

@@ -51,7 +51,7 @@ async fn kept_and_new_connections_get_one_more_response_after_the_port_has_close
 }
 
 #[tokio::test]
-async fn clients_are_sent_away_while_a_pod_terminates() {
+async fn keep_alive_connections_are_closed_while_a_pod_terminates() {
     let federation = Federation::found(&["us-east"]);
     let application = app("east").await;
     let workload = federation.workload("us-east", application, echo().await).await;

@@ -92,7 +92,7 @@ async fn a_limit_applies_to_its_service_until_its_policy_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_is_left_out_as_soon_as_its_service_says_so() {
+async fn outlier_detection_threshold_applies_per_service() {
     let federation = Federation::found(&["us-east"]);
     let apps = [failing_app().await, counting_app("app").await.0];
     let client = client(&federation, &apps).await;

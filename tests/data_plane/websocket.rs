@@ -51,7 +51,7 @@ async fn ask(outbound: SocketAddr, upgrade: &str, early: &str) -> (String, TcpSt
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_websocket_goes_wherever_requests_go() {
+async fn websocket_works_through_sidecars_gateways_and_directly() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let app = app(SWITCHED).await;
     let west = federation.workload("us-west", app, echo().await).await;
@@ -107,7 +107,7 @@ async fn an_application_gets_origin_and_host_as_the_browser_sent_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http2_clients_ask_by_extended_connect() {
+async fn http2_client_opens_a_websocket_with_extended_connect() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app(SWITCHED).await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;
@@ -137,7 +137,7 @@ async fn http2_clients_ask_by_extended_connect() {
 
 /// Row 2 of the hostile inputs.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_that_does_not_switch_opens_no_tunnel() {
+async fn declined_upgrade_opens_no_tunnel() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (answer, expected) in [
         ("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nUpgrade: websocket", "200"),
@@ -166,7 +166,7 @@ async fn an_application_that_does_not_switch_opens_no_tunnel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_protocols_are_not_asked_for() {
+async fn h2c_and_tls_upgrades_are_treated_as_ordinary_requests() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", crate::federation::app("local").await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;

@@ -47,7 +47,7 @@ async fn greetings(proxy: SocketAddr) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_key_has_one_instance_for_callers_in_all_clusters() {
+async fn hash_key_maps_to_the_same_instance_from_all_clusters() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let instances = [("one", 21), ("two", 22), ("three", 23)].map(|(name, number)| (name, number, Mesh::Sidecar, "v1"));
     let mut running = Vec::new();

@@ -171,7 +171,7 @@ async fn response(stream: &mut BufReader<TcpStream>) -> (String, String) {
 
 /// A listener on a virtual address follows the snapshot: it opens with the export and closes with it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_virtual_address_is_listened_on_as_long_as_the_service_is_offered() {
+async fn vip_listener_opens_and_closes_with_the_export() {
     let [east] = start(["us-east"]).await;
     let _workload = Workload::run(&east, "reviews", 20, Mesh::None, Offer::Exported).await;
     let vip: SocketAddr = (east.vip("reviews").await, HTTP).into();

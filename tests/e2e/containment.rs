@@ -312,7 +312,7 @@ async fn propose(compromised: &Cluster, channel: &Channel, command: &Command) ->
 
 /// A compromised gateway of us-west, with its own certificate, can change the state of us-west but not that of us-east.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
+async fn compromised_gateway_cannot_impersonate_or_modify_another_cluster() {
     let [east, west, _central] = start(["us-east", "us-west", "eu-central"]).await;
     let _details = Workload::exported(&east, "details", 20).await;
     west.sees("details", "us-east", 1).await;
@@ -400,7 +400,7 @@ async fn a_non_voter_cannot_become_leader() {
 
 /// An invited cluster must not be able to impersonate the others, even if it votes.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_clusters_that_were_named_can_open_the_roots_key() {
+async fn only_designated_keepers_can_unseal_the_root_key() {
     let [east, west, _central] = start(["us-east", "us-west", "eu-central"]).await;
     let (_, recipient) = keygen(&west, "backup.key").await;
     // A backup contains the root's key, so only its keepers can create one.

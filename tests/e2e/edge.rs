@@ -290,7 +290,7 @@ async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
 
 #[tokio::test]
 #[ignore = "needs root, ip, curl"]
-async fn hosts_outside_may_be_called_if_they_are_listed() {
+async fn external_hosts_are_reachable_only_with_a_service_entry() {
     // Run in an isolated network namespace, so that no DNS query or wrongly allowed connection can leave the test.
     let netns = Netns::new("outside").expect("a network namespace");
     netns.enter().expect("entered");

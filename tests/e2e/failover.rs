@@ -42,7 +42,7 @@ async fn calls_fail_over_when_the_local_instance_dies_and_return_with_it() {
 
 /// The service is in two other regions; the client's own cluster has none of it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_remote_gateway_may_be_killed_or_frozen_and_a_whole_region_with_it() {
+async fn calls_fail_over_from_a_frozen_remote_gateway_or_a_killed_region() {
     let [east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     let mut in_west = Workload::exported(&west, "details", 20).await;
     let _in_eu = Workload::exported(&eu, "details", 20).await;

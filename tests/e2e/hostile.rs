@@ -51,7 +51,7 @@ struct Surface {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs 12000 open files"]
-async fn hostile_first_contact_is_refused_and_good_traffic_goes_on() {
+async fn hostile_handshakes_are_refused_without_affecting_valid_traffic() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let details = Workload::exported(&west, "details", 20).await;
     let client = Client::run(&east, "productpage", 30).await;

@@ -17,7 +17,7 @@ fn control_socket(cluster: &str, uid: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sidecar_is_the_workload_of_the_user_that_it_runs_as_and_no_token_is_needed() {
+async fn sidecar_on_the_control_socket_is_identified_by_its_user_without_a_token() {
     let mut east = Cluster::new("us-east", &format!("found: true\n{}", control_socket("us-east", own_uid())));
     east.start(None);
     east.ready().await;
@@ -40,7 +40,7 @@ async fn a_sidecar_is_the_workload_of_the_user_that_it_runs_as_and_no_token_is_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_that_is_not_listed_gets_nothing_over_the_socket() {
+async fn unlisted_user_is_refused_on_the_control_socket() {
     let mut east = Cluster::new("us-east", &format!("found: true\n{}", control_socket("us-east", own_uid() + 1)));
     east.start(None);
     east.ready().await;

@@ -148,7 +148,7 @@ fn flip_last(token: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_starts_again_whatever_token_it_is_given() {
+async fn restarted_member_ignores_its_join_token() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let before = settled_revision(&[&east, &west]).await;
     let node = west.status().await["registry"]["node"].clone();
@@ -173,7 +173,7 @@ async fn west_token(east: &Cluster) -> String {
 /// The joiner dies after the federation has admitted it and before it knows: the same token must go on
 /// working for the same key, and for no other.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
+async fn interrupted_join_resumes_with_the_same_token() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);
     east.ready().await;

@@ -15,7 +15,7 @@ const GROWTH_MAX: u64 = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn hostile_manifests_are_reported_and_take_nothing_down() {
+async fn hostile_manifests_are_reported_and_cause_no_outage() {
     let [mut east] = start(["us-east"]).await;
     let good = manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported);
     east.write("reviews.yaml", &good);
@@ -74,7 +74,7 @@ async fn hostile_manifests_are_reported_and_take_nothing_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_without_instances_is_a_problem_once_it_is_called() {
+async fn service_without_instances_is_reported_once_it_is_called() {
     let [east] = start(["us-east"]).await;
     let client = Client::run(&east, "client", 30).await;
     for name in ["one", "other"] {

@@ -39,7 +39,7 @@ pub(crate) async fn mint(cluster: &Cluster) -> Option<String> {
 
 /// Tokens are the evidence: a token confirmed to an operator is committed, and no manifest could recreate it.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_moment() {
+async fn no_committed_write_is_lost_when_any_gateway_is_killed() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
     let mut minted = BTreeSet::new();
     let mut offered = BTreeSet::new();

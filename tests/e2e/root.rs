@@ -209,7 +209,7 @@ async fn make_authorities(directory: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn an_operators_own_authority_founds_and_an_unfit_one_is_refused_with_the_reason() {
+async fn operator_supplied_ca_founds_a_federation_and_an_unsuitable_one_is_refused() {
     let mut east = Cluster::new("us-east", "");
     let directory = east.directory().to_owned();
     make_authorities(&directory).await;

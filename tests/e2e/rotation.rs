@@ -24,7 +24,7 @@ async fn wait_for_sole_root(cluster: &Cluster, root: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_it() {
+async fn rotation_under_load_fails_no_request_and_new_tokens_work_afterwards() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let _ratings = Workload::run(&west, "ratings", 21, Mesh::None, Offer::Exported).await;
@@ -151,7 +151,7 @@ async fn wait_for_pending_requests(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
+async fn rotation_to_an_offline_root_and_back_fails_no_request() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;

@@ -37,7 +37,7 @@ async fn several(proxy: std::net::SocketAddr) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_in_a_file_moves_calls_and_goes_with_it() {
+async fn route_file_redirects_calls_until_it_is_removed() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _now = Workload::exported(&east, "reviews", 20).await;
     // The next version is in another cluster.

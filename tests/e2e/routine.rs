@@ -48,7 +48,7 @@ async fn assert_calls_stay(proxies: [SocketAddr; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn scaling_moves_no_call_but_a_loss_does_also_after_a_restart() {
+async fn instance_loss_causes_failover_but_scaling_does_not_even_across_restarts() {
     let [west, mut east] = start(["us-west", "us-east"]).await;
     let run = |number| application(&east, "reviews", east.host(number));
     let (_near, _far, client) = tokio::join!(

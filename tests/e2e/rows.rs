@@ -242,7 +242,7 @@ async fn cluster() -> (Cluster, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_requests_to_operators_and_scrapers_ports_are_refused() {
+async fn hostile_requests_to_admin_metrics_and_status_ports_are_refused() {
     let (mut east, client) = cluster().await;
     let gateway = east.process().pid().expect("it runs");
     let small = |what, at, host, path| Small { what, at, host, path, pid: gateway };

@@ -53,7 +53,7 @@ fn bent() {
 }
 
 #[test]
-fn most_of_the_corpus_is_read_by_both() {
+fn most_corpus_inputs_are_parsed_by_both_isthmus_and_rustls() {
     let both = |bytes: &Vec<u8>| {
         matches!(parse_sni(bytes), Ok(ClientHelloProgress::Sni(_))) && by_rustls(bytes).flatten().is_some()
     };

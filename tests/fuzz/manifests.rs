@@ -96,7 +96,7 @@ fn are_the_same_together(above: &str, below: &str) {
 }
 
 #[test]
-fn most_of_the_corpus_is_taken() {
+fn most_corpus_inputs_are_accepted() {
     let taken = corpus("manifests").into_iter().filter_map(text).filter(|text| !reading(text).accepted.is_empty());
     assert!(taken.count() >= 8);
 }

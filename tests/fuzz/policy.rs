@@ -166,7 +166,7 @@ fn decisions() {
 }
 
 #[test]
-fn what_is_not_exported_does_not_exist_for_others() {
+fn unexported_service_looks_nonexistent_to_other_clusters() {
     check!().with_iterations(5_000).with_type::<(World, Request)>().for_each(|(world, request)| {
         let mut without = world.clone();
         without.services.retain(|service| service.number != request.service);
@@ -178,7 +178,7 @@ fn what_is_not_exported_does_not_exist_for_others() {
 }
 
 #[test]
-fn less_of_anything_lets_nobody_in() {
+fn removing_members_exports_or_instances_never_admits_a_request() {
     check!().with_iterations(5_000).with_type::<(World, Request, u8)>().for_each(|(world, request, number)| {
         let before = request.decide(&world.view());
         let mut less = world.clone();

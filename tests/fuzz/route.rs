@@ -294,7 +294,7 @@ fn plans() {
 }
 
 #[test]
-fn one_more_instance_that_is_well_sends_no_more_away() {
+fn additional_ready_instance_never_reduces_the_local_share() {
     check!().with_iterations(5_000).with_type::<World>().for_each(|world| {
         let mut world = world.clone();
         world.instances.iter_mut().for_each(|instance| instance.ejected = false);

@@ -100,7 +100,7 @@ fn bent() {
 }
 
 #[test]
-fn the_corpus_is_taken() {
+fn all_corpus_inputs_are_accepted() {
     for seed in corpus("view") {
         apply(&empty(), Update::decode(&*seed).expect("a message")).expect("a view");
     }

@@ -263,7 +263,7 @@ async fn run_membership_scenario(world: &mut World, is_complete: bool) {
 
 #[test]
 #[ignore = "needs more time"]
-fn no_seed_returns_trust_or_locks_a_member_out() {
+fn no_seed_undoes_a_revocation_or_locks_a_member_out() {
     for seed in asked_for() {
         println!("seed {seed}");
         simulate(seed, async |world| Box::pin(run_membership_scenario(world, seed == 0)).await);

@@ -88,7 +88,7 @@ fn stopping_leader_transfers_leadership() {
 }
 
 #[test]
-fn a_leader_far_from_all_others_makes_way() {
+fn leader_far_from_all_other_voters_transfers_leadership() {
     simulate(4, async |world| {
         world.found(5).await;
         for other in 1..5 {
@@ -105,7 +105,7 @@ fn a_leader_far_from_all_others_makes_way() {
 }
 
 #[test]
-fn a_leader_that_is_heard_and_not_reached_is_replaced() {
+fn leader_that_can_send_but_not_receive_is_replaced() {
     simulate(5, async |world| {
         world.found(5).await;
         world.write_everywhere("before").await;
@@ -123,7 +123,7 @@ fn a_leader_that_is_heard_and_not_reached_is_replaced() {
 }
 
 #[test]
-fn a_gateway_that_loses_its_power_again_while_it_catches_up_starts() {
+fn gateway_restarts_after_power_loss_at_any_point_of_catching_up() {
     simulate(6, async |world| {
         world.found(3).await;
         let last = |world: &World, host| world.handle(host).status().borrow().last_log;
@@ -148,7 +148,7 @@ fn a_gateway_that_loses_its_power_again_while_it_catches_up_starts() {
 }
 
 #[test]
-fn a_leader_that_was_cut_off_amid_writes_takes_writes_when_it_leads_again() {
+fn leader_partitioned_during_writes_accepts_writes_when_reelected() {
     simulate(7, async |world| {
         world.found(3).await;
         let mut status = world.handle(0).status();
@@ -219,14 +219,14 @@ fn checker_detects_a_token_that_admits_two_gateways() {
 
 #[test]
 #[ignore = "needs a full run"]
-fn twenty_clusters_keep_their_catalogs_agreed() {
+fn twenty_clusters_keep_their_catalogs_consistent() {
     let federation = Federation { clusters: 20, exports: 10, lasts: Duration::from_secs(120) };
     println!("{}", simulate(1, async |world| hour(world, federation).await));
 }
 
 #[test]
 #[ignore = "needs an optimized build, twenty minutes: `just sim-hour` runs it"]
-fn two_hundred_clusters_live_through_an_hour() {
+fn two_hundred_clusters_keep_their_catalogs_consistent_for_an_hour() {
     let federation = Federation { clusters: 200, exports: 50, lasts: Duration::from_secs(3_600) };
     println!("{}", simulate(1, async |world| hour(world, federation).await));
 }

@@ -181,7 +181,7 @@ async fn run_takeover_scenario(world: &mut World, is_double: bool, has_fence: bo
 }
 
 #[test]
-fn no_seed_breaks_a_promise_across_a_takeover() {
+fn no_seed_diverges_undoes_a_revocation_or_reassigns_a_vip_after_a_takeover() {
     for seed in asked_for() {
         println!("seed {seed}");
         simulate(seed, async |world| run_takeover_scenario(world, seed % 2 == 1, seed % 4 >= 2).await);

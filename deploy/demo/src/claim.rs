@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_demo_is_told_what_it_shares_with_the_first() {
+    fn second_demo_is_refused_with_the_conflicting_directory_or_address() {
         // Blocks that neither the demo nor any other test uses.
         let block = 244;
         let next = 247;

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_manifests_are_taken_without_a_problem() {
+    async fn generated_manifests_load_without_problems() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(dir.path(), 11);
         write(&layout).expect("written");
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn configurations_read_back() {
+    fn generated_configs_load_from_their_files() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(dir.path(), 11);
         write(&layout).expect("written");

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_where_the_documentation_says() {
+    fn layout_uses_the_documented_addresses() {
         let layout = Layout::new(Path::new("/demo"), 11);
         let east = layout.founder();
         assert_eq!((east.name, east.config.found), ("us-east", true));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_collides_within_a_demo_or_with_the_next_block() {
+    fn addresses_are_unique_within_a_demo_and_across_adjacent_blocks() {
         let first = addresses(&Layout::new(Path::new("/demo"), 11));
         let all: BTreeSet<SocketAddr> =
             first.iter().copied().chain(addresses(&Layout::new(Path::new("/demo"), 11 + CLUSTERS))).collect();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn details_runs_in_one_cluster_and_what_fails_over_in_several() {
+    fn details_runs_in_one_cluster_and_other_services_in_several() {
         let layout = Layout::new(Path::new("/demo"), 250);
         for (service, local_instances) in
             [("details", 1), ("reviews", 3), ("ratings", 2), ("greeter", 2), ("productpage", 2)]

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_ends_with_success_or_with_the_last_reason() {
+    async fn until_returns_the_first_success_or_times_out_with_the_last_error() {
         let mut looks = 0;
         let found = until(Duration::from_secs(1), "the third look", async || {
             looks += 1;

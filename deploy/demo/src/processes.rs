@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stop_ends_frozen_processes_too() {
+    async fn stop_terminates_frozen_processes() {
         let dir = tempfile::tempdir().expect("a directory");
         let fleet = Fleet::default();
         fleet.start(SLEEPER, &shell(dir.path().join("a"), "exec sleep 600")).expect("starts");

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn command_lines_name_what_each_process_needs() {
+    fn command_lines_have_the_arguments_of_each_process() {
         let layout = Layout::new(Path::new("/demo"), 11);
         let mut programs = Executables { isthmus: "/bin/isthmus".into(), proxy: None };
         let east = layout.founder();

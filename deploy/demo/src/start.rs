@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_a_fourth_cluster_joined_starts_again_without_it() {
+    fn startup_waits_only_for_the_demos_own_clusters() {
         let names: [ClusterName; 2] = ["us-east", "us-west"].map(|name| name.parse().expect("valid"));
         let whole =
             |clusters| knows_all(&names.each_ref(), &names[0], &Clusters { clusters, departed: Vec::new() }).is_ok();

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_given_stays_and_a_new_one_goes() {
+    fn close_keeps_a_given_directory_and_removes_a_temporary_one() {
         let base = tempfile::tempdir().expect("a directory");
         let given = base.path().join("new/demo");
         let opened = StateDir::open(Some(given.clone())).expect("made");

@@ -63,7 +63,7 @@ fn found(addresses: &[&str]) -> DnsAnswer {
 const REVIEWS: &str = "reviews.shop.svc.clusterset.local.";
 
 #[test]
-fn a_service_has_its_address_in_one_family() {
+fn service_resolves_only_in_the_address_family_of_its_vip() {
     let four = found(&["10.96.0.1"]);
     assert_eq!(ask(REVIEWS, RecordType::A), four);
     assert_eq!(ask("ReViews.SHOP.svc.ClusterSet.LOCAL.", RecordType::A), four);
@@ -136,7 +136,7 @@ fn instances_of_headless_services_have_names() {
 }
 
 #[test]
-fn names_above_other_names_exist() {
+fn empty_non_terminals_return_nodata() {
     for name in ["svc.clusterset", "shop.svc.clusterset", "_tcp.reviews.shop.svc.clusterset"] {
         assert_eq!(ask(&format!("{name}.local."), RecordType::A), DnsAnswer::NoData, "{name}");
     }
@@ -156,7 +156,7 @@ fn unfederated_names_do_not_exist() {
 }
 
 #[test]
-fn the_zone_describes_itself() {
+fn zone_has_soa_ns_and_version_records() {
     assert_eq!(ask("clusterset.local.", RecordType::SOA), DnsAnswer::Records(AnswerData::Soa));
     assert_eq!(ask("clusterset.local.", RecordType::NS), DnsAnswer::Records(AnswerData::Ns));
     assert_eq!(ask("clusterset.local.", RecordType::A), DnsAnswer::Records(AnswerData::Server(AddressFamily::V4)));
@@ -166,7 +166,7 @@ fn the_zone_describes_itself() {
 }
 
 #[test]
-fn any_gets_no_more_than_that_the_name_exists() {
+fn any_query_gets_a_minimal_answer() {
     for (name, expected) in [
         (REVIEWS, DnsAnswer::Records(AnswerData::Exists)),
         ("clusterset.local.", DnsAnswer::Records(AnswerData::Exists)),
@@ -179,7 +179,7 @@ fn any_gets_no_more_than_that_the_name_exists() {
 }
 
 #[test]
-fn an_exported_service_without_an_address_is_our_fault() {
+fn exported_service_without_a_vip_is_answered_as_unavailable() {
     let name = "exhausted.full.svc.clusterset.local.";
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
         assert_eq!(ask(name, kind), DnsAnswer::Unavailable, "{kind}");
@@ -188,7 +188,7 @@ fn an_exported_service_without_an_address_is_our_fault() {
 }
 
 #[test]
-fn virtual_addresses_have_reverse_names() {
+fn virtual_addresses_have_ptr_records() {
     let reviews = DnsAnswer::Records(AnswerData::Host("shop/reviews".parse().expect("a service name")));
     assert_eq!(ask("1.0.96.10.in-addr.arpa.", RecordType::PTR), reviews);
     let six = format!("1.{}0.0.d.f.ip6.arpa.", "0.".repeat(27));
@@ -200,7 +200,7 @@ fn virtual_addresses_have_reverse_names() {
 }
 
 #[test]
-fn other_names_are_not_ours_and_query_only_types_are_refused() {
+fn names_outside_the_zone_are_not_answered_and_meta_types_are_refused() {
     for name in [".", "local.", "example.com.", "xclusterset.local.", "clusterset.local.example.", "clusterset."] {
         assert_eq!(ask(name, RecordType::A), DnsAnswer::NotOurs, "{name}");
         for kind in [RecordType::AXFR, RecordType::IXFR, RecordType::TSIG, RecordType::OPT] {

@@ -98,7 +98,7 @@ async fn any_is_answered_with_one_small_record() {
 }
 
 #[tokio::test]
-async fn every_packet_has_its_answer_and_the_server_stays_well() {
+async fn hostile_udp_packets_get_the_expected_rcode_and_server_keeps_serving() {
     let server = Server::start(DnsConfig::default()).await;
     let udp = server.udp().await;
     for (what, packet, code) in packets() {
@@ -119,7 +119,7 @@ async fn every_packet_has_its_answer_and_the_server_stays_well() {
 }
 
 #[tokio::test]
-async fn the_same_packets_over_tcp_end_at_worst_their_own_connection() {
+async fn hostile_tcp_packets_affect_only_their_own_connection() {
     let server = Server::start(DnsConfig::default()).await;
     for (what, packet, code) in packets() {
         let mut stream = server.tcp().await;
@@ -132,7 +132,7 @@ async fn the_same_packets_over_tcp_end_at_worst_their_own_connection() {
 }
 
 #[tokio::test]
-async fn noise_of_every_length_is_survived() {
+async fn server_survives_truncated_and_corrupted_queries() {
     let server = Server::start(DnsConfig::default()).await;
     let udp = server.udp().await;
     // Every prefix of a valid query, and the query with each single byte inverted.
@@ -151,7 +151,7 @@ fn limited(limits: DnsLimits) -> DnsConfig {
 }
 
 #[tokio::test]
-async fn connections_are_limited_and_make_room_when_they_end() {
+async fn tcp_connection_limit_is_enforced_and_slots_are_freed_on_close() {
     let limits = [
         DnsLimits { tcp_connections: 2, ..DnsLimits::default() },
         DnsLimits { tcp_connections_per_source: 2, ..DnsLimits::default() },

@@ -54,7 +54,7 @@ fn assert_true(response: &Message) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_names_are_forwarded_and_ours_never_leave() {
+async fn only_names_outside_the_zone_are_forwarded() {
     pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
@@ -71,7 +71,7 @@ async fn other_names_are_forwarded_and_ours_never_leave() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_forwarded_that_should_not_be() {
+async fn forwarding_is_refused_without_rd_flag_allowed_source_or_upstream() {
     pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
@@ -95,7 +95,7 @@ async fn nothing_is_forwarded_that_should_not_be() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_codes_are_kept() {
+async fn upstream_response_codes_are_forwarded() {
     pace_clock();
     for code in [ResponseCode::NXDomain, ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp] {
         let upstream = Upstream::start(move |_, _, question| vec![bytes(&failure(&question, code))]).await;
@@ -106,7 +106,7 @@ async fn response_codes_are_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn false_answers_are_ignored_and_the_true_one_is_taken() {
+async fn mismatched_upstream_responses_are_ignored_until_a_valid_one_arrives() {
     pace_clock();
     let upstream = Upstream::start(|_, _, question| {
         let mut lie = truth(&question);
@@ -140,7 +140,7 @@ async fn false_answers_are_ignored_and_the_true_one_is_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upstream_has_no_say_in_our_zone() {
+async fn upstream_records_for_the_clusterset_zone_are_stripped() {
     pace_clock();
     let upstream = Upstream::start(|_, _, question| {
         let mut response = truth(&question);
@@ -163,7 +163,7 @@ async fn an_upstream_has_no_say_in_our_zone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_answer_costs_one_retry() {
+async fn unanswered_query_is_retried_once() {
     pace_clock();
     let upstream = Upstream::start(|number, _, question| match number {
         0 => vec![],
@@ -176,7 +176,7 @@ async fn a_late_answer_costs_one_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_ends_in_a_failure_after_a_bounded_number_of_tries() {
+async fn unresponsive_upstream_causes_servfail_after_one_retry() {
     pace_clock();
     let upstream = Upstream::start(|_, _, _| vec![]).await;
     let server = Server::start(forwarding([upstream.address])).await;
@@ -261,7 +261,7 @@ async fn a_truncated_answer_is_fetched_over_tcp() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn truncated_on_every_transport_is_a_failure_in_the_end() {
+async fn truncation_over_both_udp_and_tcp_causes_servfail() {
     pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truncated(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
@@ -271,7 +271,7 @@ async fn truncated_on_every_transport_is_a_failure_in_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_shares_one_exchange() {
+async fn concurrent_identical_queries_share_one_upstream_query() {
     pace_clock();
     const CROWD: u64 = 20;
     // The first question is left without an answer, so that the crowd gathers before the second.
@@ -295,7 +295,7 @@ async fn a_crowd_shares_one_exchange() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_that_comes_back_is_not_sent_again() {
+async fn looped_query_is_not_forwarded_again() {
     pace_clock();
     // Two servers that name each other as upstream. The second only reflects the question here.
     let mirror = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");

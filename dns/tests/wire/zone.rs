@@ -30,7 +30,7 @@ async fn a_name_resolves_over_udp_and_tcp_on_one_port() {
 }
 
 #[tokio::test]
-async fn the_question_s_letter_case_comes_back() {
+async fn response_preserves_the_letter_case_of_the_question() {
     let server = Server::start(DnsConfig::default()).await;
     let name = "rEvIeWs.ShOp.SvC.cLuStErSeT.lOcAl.";
     let response = server.ask(name, RecordType::A).await;
@@ -61,7 +61,7 @@ async fn nodata_is_cacheable_but_nxdomain_for_unknown_name_is_not() {
 }
 
 #[tokio::test]
-async fn ports_come_with_the_address_of_their_target() {
+async fn srv_response_includes_the_target_address_as_additional_record() {
     let server = Server::start(DnsConfig::default()).await;
     for name in ["_http._tcp.reviews.shop.svc.clusterset.local.", REVIEWS] {
         let response = server.ask(name, RecordType::SRV).await;
@@ -72,7 +72,7 @@ async fn ports_come_with_the_address_of_their_target() {
 }
 
 #[tokio::test]
-async fn the_zone_describes_itself() {
+async fn server_answers_version_ns_soa_and_ptr_queries() {
     let server = Server::start(DnsConfig::default()).await;
     let cases = [
         ("dns-version.clusterset.local.", RecordType::TXT, "1.0.0"),
@@ -86,7 +86,7 @@ async fn the_zone_describes_itself() {
 }
 
 #[tokio::test]
-async fn a_new_snapshot_decides_the_next_answer() {
+async fn view_update_applies_to_the_next_query() {
     let server = Server::start(DnsConfig::default()).await;
     let namespace = "later.svc.clusterset.local.";
     let code = async |name| server.ask(name, RecordType::A).await.metadata.response_code;
@@ -103,7 +103,7 @@ async fn a_new_snapshot_decides_the_next_answer() {
 }
 
 #[tokio::test]
-async fn a_long_answer_is_cut_to_what_the_client_takes_and_whole_over_tcp() {
+async fn long_answer_is_truncated_to_the_udp_payload_size_and_complete_over_tcp() {
     let server = Server::start(DnsConfig::default()).await;
     let udp = server.udp().await;
     let mut asked = query("many.shop.svc.clusterset.local.", RecordType::SRV);
@@ -142,7 +142,7 @@ async fn queries_on_one_connection_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn outcomes_are_exposed() {
+async fn query_outcomes_are_exported_as_metrics() {
     let server = Server::start(DnsConfig::default()).await;
     server.ask(REVIEWS, RecordType::A).await;
     server.ask("example.com.", RecordType::A).await;

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_that_was_cut_lengthened_or_put_together_anew_is_refused() {
+    fn truncated_extended_or_reordered_archive_is_rejected() {
         let key = OpeningKey::generate().expect("made");
         let other = OpeningKey::generate().expect("made");
         let archive = sealed(&key, &[7; 3 * CHUNK_LEN]);
@@ -337,7 +337,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_changed_byte_and_no_cut_goes_unnoticed(at in 0_usize..70_000, bit in 0_u8..8, length in 1_usize..69_000) {
+        fn any_bit_flip_or_truncation_is_detected(at in 0_usize..70_000, bit in 0_u8..8, length in 1_usize..69_000) {
             let key = OpeningKey::generate().expect("made");
             let mut archive = sealed(&key, &vec![1; length]);
             let at = at % archive.len();

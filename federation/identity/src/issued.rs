@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_roots_answer_is_taken_and_its_end_is_read_from_it() {
+    fn issued_certificates_are_accepted_with_expiry_read_from_the_certificate() {
         let case = Case::new();
         let claimed =
             NodeCertificates { not_after: isthmus_model::value::time::UnixMillis(u64::MAX), ..case.good.clone() };
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn another_roots_gateways_or_keys_certificates_are_refused() {
+    fn certificates_for_another_root_gateway_or_key_are_rejected() {
         let case = Case::new();
         let Case { federation, requests: own, good } = &case;
         let sign = |federation: &TestFederation, requests: &Requests, identity: &str| {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_can_be_flipped() {
+    fn issued_certificate_with_a_flipped_bit_is_rejected() {
         let case = Case::new();
         for index in 0..case.good.gateway.0.len() {
             let mut spoilt = case.good.clone();

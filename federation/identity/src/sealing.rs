@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_addressee_opens_an_envelope_and_only_for_what_it_is() {
+    fn envelope_opens_only_with_the_recipient_key_and_matching_context() {
         let ours = OpeningKey::generate().expect("made");
         let theirs = OpeningKey::generate().expect("made");
         let envelope = seal(&ours.public(), b"secret", b"for node 1").expect("sealed");

@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn within_its_cluster_a_service_has_shorter_names() {
+    fn cluster_local_short_names_parse_to_the_service() {
         let shop = "shop".parse().expect("valid");
         let reviews = Some(service("shop/reviews"));
         for host in ["reviews", "Reviews.shop", "reviews.shop.svc", "reviews.shop.svc.cluster.local."] {

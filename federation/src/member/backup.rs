@@ -262,7 +262,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_image_comes_back_whole_and_its_recipient_has_the_root() {
+    fn backup_round_trips_and_only_its_recipient_can_open_the_root_key() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         let key = OpeningKey::generate().expect("made");
@@ -299,7 +299,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn something_else_that_was_sealed_is_no_backup() {
+    fn archive_with_other_content_is_rejected_as_a_backup() {
         let key = OpeningKey::generate().expect("made");
         let mut writer = ArchiveWriter::new(Vec::new(), Recipient(key.public())).expect("begun");
         writer.write_all(b"{}").expect("written");

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_are_signed_for_and_voters_sealed_to_once_they_are_certified() {
+    fn keeper_signs_for_new_gateways_and_reseals_to_certified_voters() {
         let mut registry = founded();
         let voters = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
         assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), []);

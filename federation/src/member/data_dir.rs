@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_nobodys_until_its_node_is_written() {
+    fn data_directory_has_no_node_until_one_is_written() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = DataDir::open(&dir.path().join("data")).expect("opens");
         assert_eq!(data.read_node().expect("reads"), None);

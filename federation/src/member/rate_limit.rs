@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_that_keeps_failing_has_to_wait_and_others_do_not() {
+    fn repeated_failures_are_rate_limited_per_source() {
         let mut attempts = FailureLimiter::default();
         let now = Instant::now();
         let bad = Some([10, 0, 0, 1].into());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_in_one_ipv6_network_are_one_source() {
+    fn addresses_in_one_ipv6_network_share_a_rate_limit() {
         let mut attempts = FailureLimiter::default();
         let now = Instant::now();
         let address = |last: u16| Some(IpAddr::from([0x2001, 0xdb8, 0, 7, 0, 0, 0, last]));

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_recovery_goes_on_and_one_without_the_roots_key_changes_nothing() {
+    fn interrupted_recovery_resumes_and_recovery_without_root_key_changes_nothing() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         seeded(&member, &registry);

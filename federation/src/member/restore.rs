@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_with_its_keys_keeps_them_and_a_registry_is_never_replaced() {
+    fn restore_keeps_existing_keys_and_never_overwrites_a_registry() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         let key = OpeningKey::generate().expect("made");
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_that_was_interrupted_goes_on_with_the_same_keys() {
+    fn interrupted_restore_resumes_with_the_same_keys() {
         let dir = tempfile::tempdir().expect("a directory");
         let empty = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_other_federations_are_refused_before_anything_is_written() {
+    fn restore_refuses_non_members_and_other_federations_before_writing() {
         let dir = tempfile::tempdir().expect("a directory");
         let empty = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);

@@ -278,7 +278,7 @@ mod tests {
     const NOW: u64 = 1_000 * HOUR;
 
     #[test]
-    fn a_clock_is_judged_by_the_median_of_the_voters() {
+    fn clock_skew_is_measured_against_the_median_of_the_voters() {
         let near = NOW + 299_000;
         let behind = NOW - HOUR;
         let ahead = NOW + HOUR;

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn older_records_are_filled_in_and_order_and_space_do_not_matter() {
+    fn decoding_defaults_missing_fields_and_ignores_order_and_whitespace() {
         let read = Record::One { inner: vec![Inner { name: "a".to_owned(), list: vec![] }], added: None };
         for text in [
             r#"{"kind":"one","inner":[{"name":"a"}],"added":null}"#,

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_lasts_from_the_shortest_to_the_longest_silence_and_ends_later_after_a_try() {
+    fn election_timeout_stays_within_its_bounds_and_backs_off_after_an_attempt() {
         let timing = Timing::default();
         let heard = Instant::now();
         for _ in 0..100 {

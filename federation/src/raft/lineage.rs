@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gateway_that_has_to_give_up_its_registry_is_named() {
+    fn lineage_mismatch_message_names_the_gateway_that_must_discard_its_registry() {
         let old = GatewayLineage { gateway: "us-east/gw-1", lineage: &[] };
         let new = GatewayLineage { gateway: "us-west/gw-1", lineage: &[7; 32] };
         let text = describe_lineage_mismatch(old, new);
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_empty_registry_takes_another_lineage() {
+    fn only_an_empty_registry_accepts_another_lineage() {
         let empty = Registry::default();
         let mut lost = Registry::default();
         let command =

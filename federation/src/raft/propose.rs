@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_gateway_is_where_a_cloud_keeps_credentials() {
+    fn cloud_metadata_addresses_are_refused_as_gateway_addresses() {
         let moved = |east_west: &str, control: &str| Command::UpdateNode {
             node: 1,
             east_west: east_west.parse().expect("valid"),
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_of_a_token_which_every_member_knows_does_not_redeem_it() {
+    fn token_redemption_requires_the_secret_and_not_its_hash() {
         let redeem = Command::RedeemToken {
             id: TokenId::from_random([1; 8]),
             secret_hash: sha256(b"secret"),

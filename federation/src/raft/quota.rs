@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_that_writes_without_end_waits_alone() {
+    async fn cluster_at_its_write_quota_does_not_block_other_clusters() {
         let quotas = WriteQuotas::new(watch::Sender::default().subscribe());
         let greedy = "us-east".parse().expect("valid");
         let other = "us-west".parse().expect("valid");

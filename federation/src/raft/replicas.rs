@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_margin_counts_voters_that_were_heard_lately() {
+    fn quorum_margin_counts_only_recently_responsive_voters() {
         let sole = [replica(1, true, None), replica(2, false, Some(5))];
         let margin = |replicas: &[ReplicaView]| quorum_margin(1, replicas, Duration::from_secs(3));
         assert_eq!(margin(&sole), 0);

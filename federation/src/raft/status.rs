@@ -248,13 +248,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_stale_only_when_it_is_longer_than_an_election() {
+    fn state_is_stale_only_after_silence_longer_than_the_election_timeout() {
         let since = |secs| stale_since(Duration::from_secs(secs), Duration::from_secs(2), UnixMillis(100_000));
         assert_eq!((since(0), since(2), since(7)), (None, None, Some(UnixMillis(93_000))));
     }
 
     #[test]
-    fn the_freshest_word_counts_and_one_from_before_the_start_is_none() {
+    fn newest_quorum_ack_wins_and_acks_from_before_startup_are_ignored() {
         let word = QuorumAck::default();
         word.record_age(Duration::from_secs(3600));
         assert_eq!(word.age(), None);

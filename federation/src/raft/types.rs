@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn one_write_is_written_as_itself_and_several_as_a_list() {
+    fn single_write_serializes_as_an_entry_and_a_batch_as_a_list() {
         let one = serde_json::to_string(&WriteBatch::from(entry(1))).expect("serializable");
         assert_eq!(one, serde_json::to_string(&entry(1)).expect("serializable"));
         let several = WriteBatch::new(vec![entry(1), entry(2)]);

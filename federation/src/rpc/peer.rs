@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_speaks_for_itself_only() {
+    fn peer_certificate_must_match_the_claimed_sender() {
         let west = member("us-west", "gw-1");
         assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", Some(&west)), Ok(()));
         for other in [

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loses_what_was_not_synced_and_ends_the_disk() {
+    fn crash_loses_unsynced_writes_and_fails_later_io() {
         let place = tempfile::NamedTempFile::new().expect("a file");
         let disk = SimulatedDisk::default();
         let file = disk.backend(place.path()).expect("opens");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_amid_a_sync_keeps_the_first_writes_and_a_lying_disk_none() {
+    fn crash_during_sync_keeps_a_prefix_of_writes_and_lying_disk_keeps_none() {
         let place = tempfile::NamedTempFile::new().expect("a file");
         let disk = SimulatedDisk::default();
         let file = disk.backend(place.path()).expect("opens");

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_draws_the_same() {
+    fn same_seed_produces_the_same_random_numbers() {
         let draw = |seed| {
             seed_this_thread(seed);
             [Chance.next_u64(), u64::from(Chance.next_u32())]

@@ -260,7 +260,7 @@ async fn a_file_of_a_newer_version_is_refused_with_a_remedy() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_the_disk_changed_is_an_error() {
+async fn corrupted_snapshot_is_detected_on_open() {
     const PIECES: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("snapshot");
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("registry.redb");

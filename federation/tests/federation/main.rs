@@ -39,7 +39,7 @@ fn set_export(port: u16) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_gateways_join_vote_and_agree() {
+async fn three_gateways_become_voters_and_replicate_a_followers_write() {
     // A founder, and two that join through it.
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
@@ -63,7 +63,7 @@ async fn three_gateways_join_vote_and_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_go_on_without_one_and_staleness_shows_without_two() {
+async fn writes_survive_one_lost_voter_and_state_is_stale_after_two() {
     let (east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
@@ -99,7 +99,7 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_voter_that_is_gone_is_replaced_so_that_another_may_go_too() {
+async fn lost_voter_is_replaced_so_that_quorum_survives_a_second_loss() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
@@ -126,7 +126,7 @@ async fn a_voter_that_is_gone_is_replaced_so_that_another_may_go_too() {
 /// By naming the keepers of the root key, administrators also choose the voters. A leader that is not among them
 /// transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
-async fn clusters_that_administrators_named_vote_alone_and_lead() {
+async fn leadership_and_votes_move_to_the_designated_keepers() {
     let (_east_place, east) = founder().await;
     let mut others = Vec::new();
     for name in ["us-west", "eu-central", "ap-south"] {
@@ -148,7 +148,7 @@ async fn clusters_that_administrators_named_vote_alone_and_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_clock_jumps_ahead_stamps_nothing_and_leads_no_more() {
+async fn leader_whose_clock_jumps_ahead_steps_down_without_writing_future_timestamps() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
@@ -182,7 +182,7 @@ async fn a_leader_whose_clock_jumps_ahead_stamps_nothing_and_leads_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_moved_announces_its_address() {
+async fn gateway_restarted_at_a_new_address_updates_the_registry() {
     let (_east_place, east) = founder().await;
     let (mut place, listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
@@ -213,7 +213,7 @@ async fn refusal(place: &Place, token: &BearerToken) -> EnrollError {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_bad_token_has_its_own_answer_and_changes_nothing() {
+async fn each_invalid_token_gets_a_distinct_error_and_causes_no_write() {
     let (_east_place, east) = founder().await;
     let (place, _listener) = Place::new("us-west").await;
     let good = east.mint(&place, Duration::from_secs(60)).await;
@@ -252,7 +252,7 @@ async fn every_bad_token_has_its_own_answer_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_concurrent_redemptions_one_wins() {
+async fn exactly_one_concurrent_redemption_succeeds() {
     let (_east_place, east) = founder().await;
     let (place, _listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
@@ -298,7 +298,7 @@ fn introduction(place: &Place) -> Introduction {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_whose_answer_was_lost_is_the_same_join_again() {
+async fn join_retried_after_a_lost_response_is_idempotent() {
     let (_east_place, east) = founder().await;
     let (place, _listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
@@ -316,7 +316,7 @@ async fn a_join_whose_answer_was_lost_is_the_same_join_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_outlives_the_leader_that_took_it() {
+async fn join_completes_after_the_leader_that_accepted_it_stops() {
     // Three voters, each of which can open the root's key.
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
@@ -350,7 +350,7 @@ async fn a_join_outlives_the_leader_that_took_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_guesses_is_held_off_and_costs_no_write() {
+async fn token_guessing_is_rate_limited_and_causes_no_write() {
     let (_east_place, east) = founder().await;
     let (place, _listener) = Place::new("us-west").await;
     let good = east.mint(&place, Duration::from_secs(60)).await;

@@ -32,7 +32,7 @@ async fn open_when_released(path: &Path) -> (LogStore, StateMachine) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_cannot_write_for_another_cluster() {
+async fn leader_cannot_forge_entries_of_another_cluster() {
     let (east_place, east) = founder().await;
     let (west_place, west) = joined("us-west", &east).await;
     west.sees("that a new federation signs", |registry| registry.requires_signatures()).await;

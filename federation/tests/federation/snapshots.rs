@@ -215,7 +215,7 @@ fn head(term: u64, node: u64, len: u64, sha256: Digest) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_installed_only_from_the_leader_and_only_whole() {
+async fn snapshot_is_installed_only_if_complete_and_sent_by_the_leader() {
     // An upgraded federation, whose changes are not signed yet.
     let (place, listener) = Place::new("us-east").await;
     let mut member = member::found_federation(&place.name, &place.data()).expect("founds");

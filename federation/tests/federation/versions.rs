@@ -71,7 +71,7 @@ async fn previous_protocol_is_accepted_and_incompatible_protocol_is_refused_with
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
+async fn entry_with_an_unknown_command_is_refused_with_advice_to_upgrade() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     // Wait for the log to settle: after a join, the leader appends entries until the root's key is sealed to the new

@@ -410,7 +410,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stream_of_changes_rebuilds_the_table(states in prop::collection::vec(offered(), 1..6)) {
+        fn applying_deltas_reproduces_the_health_table(states in prop::collection::vec(offered(), 1..6)) {
             let mut received = ExportedHealth::default();
             apply_delta(&mut received, &full_update(&states[0])).expect("own message");
             for pair in states.windows(2) {

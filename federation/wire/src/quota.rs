@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usages_come_as_they_were_sent_unless_they_are_impossible() {
+    fn usage_round_trips_and_invalid_values_are_clamped_or_rejected() {
         let quota = Quota { requests: 100, period: 1_000 };
         let usage = |used, wanted| Usage { quota, index: 7, used, wanted };
         let read = |sent: &[(u64, Usage)]| decode(&encode(sent), 1).map(|read| read[0].1);

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_and_calls_arrive_as_they_were_sent() {
+    fn telemetry_settings_and_call_counts_round_trip() {
         let filter = |text: &str| text.parse().expect("valid");
         let logged = PerSide { client: filter("off"), server: filter("response.code >= 400") };
         let collector = Collector { host: "otel".to_owned(), port: 4317, is_grpc: true };

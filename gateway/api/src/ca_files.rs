@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_refused_with_the_reason() {
+    fn invalid_files_are_rejected_with_a_reason() {
         let text = file(vec![asking("us-east")]).to_text().expect("text");
         let shape = |text: &str| matches!(RequestsFile::parse(text.as_bytes()), Err(FileError::Shape { .. }));
         for bad in ["", "{}", "[]", &text[..text.len() / 2], &text.replace("us-east", "US"), &format!("{text}x")] {

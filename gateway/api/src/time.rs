@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_and_moments_read_naturally() {
+    fn durations_and_timestamps_are_formatted_for_humans() {
         for (millis, text) in [
             (0, "0 ms"),
             (999, "999 ms"),

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn admin_addresses_have_two_forms() {
+    fn admin_address_is_a_unix_socket_or_an_http_url() {
         for text in ["unix:/run/admin.sock", "http://127.0.0.1:15000", "http://[::1]:15000"] {
             assert_eq!(text.parse::<AdminAddress>().expect("valid").to_string(), text);
         }

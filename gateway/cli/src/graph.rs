@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_are_listed_with_what_they_call() {
+    fn graph_lists_each_caller_with_its_destinations() {
         let calls = |source: Option<&str>, service: &str, failed_per_second| Calls {
             source: source.map(str::to_owned),
             source_cluster: source.map(|_| "us-east".to_owned()),

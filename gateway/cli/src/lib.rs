@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arguments_are_consistent() {
+    fn clap_definition_passes_debug_assert() {
         Cli::<NoExtension>::command().debug_assert();
     }
 

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_values_that_look_like_commands_stay() {
+    fn arguments_that_look_like_legacy_commands_are_not_rewritten() {
         for line in ["cluster drain clusters", "service create log", "proxy --print-config", "gateway --log services"] {
             assert_eq!(modern(line), line);
         }

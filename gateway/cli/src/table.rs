@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_gets_more_lines_and_all_of_the_text() {
+    fn table_wraps_cells_in_a_narrow_terminal() {
         let mut table = Table::new(&["SERVICE", "CLUSTERS"]);
         table.row(["shop/reviews".to_owned(), "us-east 1/1, eu-central 1/1, us-west 1/1".to_owned()]);
         let expected = "SERVICE       CLUSTERS\nshop/reviews  us-east 1/1,\n              eu-central 1/1,\n              us-west 1/1\n";

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_make_one_filter() {
+    fn flags_combine_into_one_filter_expression() {
         let args = Args {
             service: "shop/reviews".parse().expect("valid"),
             from: None,
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_what_people_look_for() {
+    fn request_line_shows_caller_path_status_duration_and_selected_headers() {
         let request = json!({
             "start_time": "2026-01-02T03:04:05.678Z", "source_workload": "web-1", "method": "GET", "path": "/a",
             "response_code": 503, "response_flags": "UF", "duration": 12, "header.x-id": "7",

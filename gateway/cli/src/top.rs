@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_fits_a_narrow_terminal_and_sums_what_looks_the_same() {
+    fn table_fits_80_columns_and_sums_rows_across_versions() {
         let mut durations = vec![0; 16];
         durations[3] = 90;
         durations[11] = 10;

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_that_wants_a_port_of_the_gateway_is_found_though_neither_runs() {
+    fn port_conflict_between_sidecar_and_gateway_is_found_from_their_configs() {
         let directory = tempfile::tempdir().expect("a directory");
         let sidecars = directory.path().join(SIDECARS);
         fs::create_dir(&sidecars).expect("a directory");

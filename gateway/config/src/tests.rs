@@ -35,7 +35,7 @@ fn socket(text: &str) -> SocketAddr {
 }
 
 #[test]
-fn the_least_configuration_listens_on_loopback_at_the_fixed_ports() {
+fn minimal_config_listens_on_loopback_at_the_default_ports() {
     let config = config("");
     assert_eq!(config.gateway.as_str(), "gw-1");
     assert_eq!(config.data_dir, Path::new("/etc/isthmus/data"));
@@ -49,7 +49,7 @@ fn the_least_configuration_listens_on_loopback_at_the_fixed_ports() {
 }
 
 #[test]
-fn one_address_moves_every_listener_but_admin_stays_on_loopback() {
+fn address_applies_to_every_listener_except_admin() {
     let public = config("address: 10.0.0.5\n").listen;
     assert_eq!(public.east_west, socket("10.0.0.5:15443"));
     assert_eq!(public.admin, socket("127.0.0.1:15000"));
@@ -67,7 +67,7 @@ fn the_advertised_address_defaults_to_the_bound_one() {
 }
 
 #[test]
-fn the_documented_example_is_valid_and_prints_as_itself() {
+fn example_config_is_valid_and_round_trips() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/gateway.yaml");
     let example = GatewayConfig::load(&file).expect("the example is valid");
     assert_eq!(example.raft, RaftConfig::default(), "the example shows the defaults");
@@ -112,7 +112,7 @@ fn providers_are_written_as_in_istios_mesh_config() {
 }
 
 #[test]
-fn load_balancers_are_addresses_or_networks() {
+fn proxy_protocol_sources_accept_addresses_and_cidrs() {
     let found = config("proxy_protocol:\n  east_west: [10.0.0.7, 10.1.0.0/24, \"2001:db8::/64\"]\n");
     let shown: Vec<String> = found.proxy_protocol.east_west.iter().map(ToString::to_string).collect();
     assert_eq!(shown, ["10.0.0.7/32", "10.1.0.0/24", "2001:db8::/64"]);
@@ -127,7 +127,7 @@ fn load_balancers_are_addresses_or_networks() {
 }
 
 #[test]
-fn backups_are_daily_in_the_data_directory_unless_said_otherwise() {
+fn backups_default_to_daily_in_the_data_directory() {
     let recipient = isthmus_identity::Recipient(isthmus_identity::OpeningKey::generate().expect("made").public());
     let found = config(&format!("backup:\n  recipient: {recipient}\n"));
     let backup = found.backup.clone().expect("there");
@@ -138,7 +138,7 @@ fn backups_are_daily_in_the_data_directory_unless_said_otherwise() {
 }
 
 #[test]
-fn defaults_print_as_themselves() {
+fn default_config_round_trips() {
     let config = config("");
     assert_eq!(GatewayConfig::parse(&config.to_string(), Path::new("")).expect("valid"), config);
 }
@@ -238,7 +238,7 @@ fn each_value_is_checked() {
 }
 
 #[test]
-fn text_that_is_no_yaml_is_a_problem_at_its_line() {
+fn invalid_yaml_is_reported_with_its_line() {
     assert!(the_problem("dns: [\n").starts_with("6: not valid YAML: "), "{}", the_problem("dns: [\n"));
     assert_eq!(the_problem("cluster: again\n"), "6: `cluster` is there twice: keep one");
     assert_eq!(the_problem("---\na: 1\n"), "6: `---` begins another document: keep one");
@@ -247,7 +247,7 @@ fn text_that_is_no_yaml_is_a_problem_at_its_line() {
 }
 
 #[test]
-fn a_tab_is_reported_as_such_and_not_as_what_the_parser_makes_of_it() {
+fn tab_indentation_gets_a_specific_error_message() {
     for tabbed in ["\tfoo: 1\n", "listen:\n\tdns: 127.0.0.1\n", "join:\n  \tfoo: 1\n"] {
         let found = the_problem(tabbed);
         assert!(found.ends_with(": the line is indented with a tab: indent with spaces"), "{tabbed:?} gave {found:?}");
@@ -261,7 +261,7 @@ fn a_tab_is_reported_as_such_and_not_as_what_the_parser_makes_of_it() {
 }
 
 #[test]
-fn a_file_that_is_not_there_says_so() {
+fn missing_file_is_reported_with_its_path() {
     let error = GatewayConfig::load(Path::new("/nowhere/gateway.yaml")).expect_err("missing");
     assert!(error.to_string().starts_with("/nowhere/gateway.yaml:1: cannot read the file: "), "{error}");
 }
@@ -273,7 +273,7 @@ fn an_endless_file_is_not_read_to_its_end() {
 }
 
 #[test]
-fn the_gateways_own_listeners_are_known_to_the_manifests_reader() {
+fn manifest_rules_include_the_gateways_own_listen_addresses() {
     let own = |text: &str| config(text).manifest_rules().own.into_iter().flatten().collect::<Vec<_>>();
     let local = own("address: 127.0.11.1\n");
     assert!(local.contains(&socket("127.0.11.1:15443")) && local.contains(&socket("127.0.11.1:15000")), "{local:?}");
@@ -296,7 +296,7 @@ fn the_control_socket_names_users_and_their_workloads() {
 }
 
 #[test]
-fn values_without_quotes_are_what_yaml_takes_them_for() {
+fn unquoted_values_are_parsed_as_yaml_scalars() {
     let found = config("gateway: \"01\"\nfound: yes\ndashboard: Off\nopaque_ports: [2_525, 0x19]\n");
     assert_eq!((found.gateway.as_str(), found.found, found.dashboard), ("01", true, false));
     assert_eq!(found.opaque_ports, [25, 2525].into());
@@ -305,7 +305,7 @@ fn values_without_quotes_are_what_yaml_takes_them_for() {
 }
 
 #[test]
-fn namespaces_are_trusted_if_one_team_writes_them_all() {
+fn all_namespaces_are_trusted_by_default_except_on_kubernetes() {
     let trusted = |extra: &str| Vec::from(config(extra).objects.trusted_namespaces);
     assert_eq!(trusted(""), ["*"]);
     assert_eq!(trusted("trusted_namespaces: []\n"), [""; 0]);
@@ -323,7 +323,7 @@ fn namespaces_are_trusted_if_one_team_writes_them_all() {
 }
 
 #[test]
-fn servers_to_fetch_from_are_names_or_networks() {
+fn fetch_hosts_accepts_host_names_and_cidrs() {
     assert_eq!(config("").objects.fetch_hosts, None);
     let listed = config("fetch_hosts: [IdP.example.com, '*.example.org', 10.1.0.0/16, 192.0.2.7]\n").to_string();
     assert!(
@@ -334,7 +334,7 @@ fn servers_to_fetch_from_are_names_or_networks() {
 }
 
 #[test]
-fn requests_are_not_logged_if_that_is_off() {
+fn access_log_off_is_accepted_quoted_or_unquoted() {
     for off in ["off", "'off'", "Off"] {
         assert_eq!(
             config(&format!("access_log: {{requests: {off}}}\n")).access_log.requests,
@@ -346,7 +346,7 @@ fn requests_are_not_logged_if_that_is_off() {
 }
 
 #[test]
-fn voters_are_odd_and_few() {
+fn voter_count_must_be_odd_and_raft_settings_within_bounds() {
     let raft = |fields: &str| format!("raft: {{{fields}}}\n");
     let found = config(&raft("voters: 7, voter_replace_after: 1h")).raft;
     assert_eq!((found.voters, found.voter_replace_after), (7, Duration::from_secs(3600)));
@@ -361,7 +361,7 @@ fn voters_are_odd_and_few() {
 }
 
 #[test]
-fn users_of_the_control_socket_are_checked_one_by_one() {
+fn each_invalid_control_socket_user_is_reported() {
     let with = |workloads: &str| format!("control_socket:\n  path: control.sock\n  workloads:\n{workloads}\n");
     for (workloads, expected) in [
         (

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_read_like_compiler_messages() {
+    fn problem_is_displayed_as_file_line_and_reason() {
         let mut problem = Problem::of_file("shop.yaml", "it is broken");
         problem.line = Some(3);
         assert_eq!(problem.to_string(), "shop.yaml:3: it is broken");

@@ -123,7 +123,7 @@ spec: {action: DENY, rules: [{to: [{operation: {paths: [/admin]}}]}]}
 ";
 
     #[test]
-    fn what_is_saved_is_loaded_and_another_versions_file_is_none() {
+    fn saved_catalog_round_trips_and_incompatible_file_is_ignored() {
         let reading = document::read("a.yaml", MANIFESTS.as_bytes(), &ReadOptions::default());
         assert_eq!(reading.problems.list, [], "all of it is used");
         let objects = reading.accepted.iter().map(|accepted| (&accepted.key, &*accepted.object));

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_inside_only() {
+    fn symlinks_are_followed_only_within_the_directory() {
         let root = tempfile::tempdir().expect("created");
         let outside = tempfile::tempdir().expect("created");
         write(outside.path().join("secret.yaml"));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_regular_file_is_reported() {
+    fn non_regular_file_is_reported() {
         let root = tempfile::tempdir().expect("created");
         let _socket = UnixListener::bind(root.path().join("socket.yaml")).expect("bound");
         assert_eq!(names(root.path()).1, ["socket.yaml: not a regular file: it is never opened"]);

@@ -107,7 +107,7 @@ fn exported(state: &SourceState) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_state_is_complete() {
+async fn initial_state_contains_all_manifests() {
     let live = Live::start(&[("reviews.yaml", &format!("{SERVICE}---\n{SLICE}---\n{EXPORT}"))]).await;
     let state = live.now();
     assert!(state.problems.is_empty(), "{:?}", state.problems);
@@ -119,7 +119,7 @@ async fn the_first_state_is_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_export_comes_and_goes_with_its_file() {
+async fn export_is_added_and_removed_with_its_file() {
     let mut live = Live::start(&[("service.yaml", SERVICE)]).await;
     assert!(!exported(&live.now()));
     for _ in 0..3 {
@@ -176,7 +176,7 @@ async fn an_invalid_object_keeps_its_last_good_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_duplicate_in_an_earlier_file_leaves_what_is_in_force() {
+async fn duplicate_in_a_new_file_does_not_displace_the_active_object() {
     let port = |state: &SourceState| service(state, "shop/reviews").map(|reviews| reviews.ports[0].port);
     let mut live = Live::start(&[("b.yaml", SERVICE)]).await;
     live.write("a.yaml", &SERVICE.replace("9080", "9090"));
@@ -190,7 +190,7 @@ async fn a_duplicate_in_an_earlier_file_leaves_what_is_in_force() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rename_into_place_is_one_step() {
+async fn rename_into_place_updates_the_object_atomically() {
     let mut live = Live::start(&[("reviews.yaml", SERVICE)]).await;
     for port in 9081..9090 {
         live.write(".reviews.yaml.tmp", &SERVICE.replace("9080", &port.to_string()));
@@ -204,7 +204,7 @@ async fn a_rename_into_place_is_one_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_half_written_file_takes_nothing_away() {
+async fn partially_written_file_removes_no_objects() {
     let mut live = Live::start(&[("all.yaml", &format!("{SERVICE}---\n{EXPORT}"))]).await;
     // Truncated, then half written, as a slow writer leaves it.
     live.write("all.yaml", "");
@@ -264,7 +264,7 @@ async fn a_config_map_swap_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_goes_and_comes_back_is_followed() {
+async fn directory_is_watched_again_after_it_is_recreated() {
     let mut live = Live::start(&[("service.yaml", SERVICE)]).await;
     let aside = tempfile::tempdir().expect("created");
     fs::rename(live.directory.path(), aside.path().join("moved")).expect("moved");
@@ -280,7 +280,7 @@ async fn a_directory_that_goes_and_comes_back_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_files_cost_nothing_but_a_report() {
+async fn hostile_files_are_reported_and_affect_no_other_file() {
     let mut live = Live::start(&[("service.yaml", SERVICE)]).await;
     let outside = tempfile::tempdir().expect("created");
     fs::write(outside.path().join("stolen.yaml"), EXPORT).expect("written");
@@ -319,7 +319,7 @@ async fn five_thousand_files_are_read_and_watched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_nothing_is_not_published() {
+async fn edit_without_effect_publishes_no_update() {
     let mut live = Live::start(&[("service.yaml", SERVICE)]).await;
     live.state.mark_unchanged();
     let before = live.now().scanned_at;

@@ -81,7 +81,7 @@ async fn clusters_and_problems_are_listed() {
 }
 
 #[tokio::test]
-async fn services_list_their_backends_and_endpoints_their_shares() {
+async fn services_list_backends_and_endpoints_list_traffic_shares() {
     let asked = World::sample().on(Surface::Loopback);
     let services: api::Services = asked.get("/v1/services").await;
     let reviews = &services.services[0];
@@ -193,7 +193,7 @@ async fn bad_token_requests_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_gateway_without_a_federation_mints_nothing() {
+async fn minting_a_token_before_founding_returns_503() {
     let world = World::sample();
     world.publish.send_replace(Arc::default());
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 });
@@ -201,7 +201,7 @@ async fn a_gateway_without_a_federation_mints_nothing() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_the_answer_says_so() {
+async fn minting_a_token_without_a_quorum_returns_503() {
     let mut world = World::sample();
     world.state.proposals =
         Proposals::new(|_| std::future::ready(Err(ProposeError::NoQuorum { last: "no leader is known".to_owned() })));
@@ -210,7 +210,7 @@ async fn without_a_quorum_the_answer_says_so() {
 }
 
 #[tokio::test]
-async fn the_loopback_port_only_reads() {
+async fn loopback_port_is_read_only() {
     let asked = World::sample().on(Surface::Loopback);
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 }).to_string();
     let (status, error) = asked.refusal("POST", "/v1/tokens", request).await;
@@ -223,7 +223,7 @@ async fn the_loopback_port_only_reads() {
 }
 
 #[tokio::test]
-async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
+async fn backup_requires_a_valid_recipient_the_socket_and_a_keeper() {
     let world = World::sample();
     let asked = world.on(Surface::Socket);
     for body in ["", "{}", r#"{"recipient":"isthmus-recipient1.AAAA"}"#, r#"{"recipient":"x","to":"y"}"#] {
@@ -242,7 +242,7 @@ async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
 }
 
 #[tokio::test]
-async fn a_rebound_name_is_refused() {
+async fn non_loopback_host_header_is_refused_to_prevent_dns_rebinding() {
     let mut asked = World::sample().on(Surface::Loopback);
     for host in ["evil.example", "evil.example:15000", "127.0.0.1.evil.example", "10.0.0.1", "x@127.0.0.1", ""] {
         asked.host = host;
@@ -257,7 +257,7 @@ async fn a_rebound_name_is_refused() {
 
 /// Both listeners list pending requests. Only the socket imports certificates, and only if the root signed them.
 #[tokio::test]
-async fn requests_for_the_root_are_listed_and_answers_are_judged() {
+async fn pending_csrs_are_listed_and_imported_certificates_are_validated() {
     use isthmus_model::fixture;
     use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::value::time::UnixMillis;

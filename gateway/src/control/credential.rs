@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn each_proof_is_good_for_its_own_workload_and_bad_ones_for_none() {
+    fn valid_credentials_authenticate_their_workload_and_invalid_ones_fail() {
         let now = SystemTime::now();
         let good = registry(now);
         let revoked = revoked(registry(now), now);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warrant_ends_with_its_token_and_a_certificate_also_by_itself() {
+    fn credential_is_invalid_after_token_revocation_or_certificate_expiry() {
         let now = SystemTime::now();
         let good = registry(now);
         let revoked = revoked(registry(now), now);

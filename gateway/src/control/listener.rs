@@ -101,7 +101,7 @@ mod tests {
     use crate::fixture::gateway_and_client;
 
     #[tokio::test]
-    async fn an_attached_sidecar_is_an_open_connection() {
+    async fn attached_sidecar_counts_in_the_open_connections_gauge() {
         let (plane, connector) = gateway_and_client();
         let metrics = plane.metrics().clone();
         let listener = ControlListener::bind(([127, 0, 0, 1], 0).into()).expect("a port");

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sidecar_speaks_only_for_its_own_namespace_and_cluster() {
+    fn reported_calls_are_restricted_to_the_sidecars_namespace_and_cluster() {
         let identity = "spiffe://us-east.acme.mesh/ns/shop/sa/web".parse().expect("valid");
         let vouched = |source: &str, cluster: &str| {
             let edge =

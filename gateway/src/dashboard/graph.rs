@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn above_fifty_services_namespaces_fold_and_a_chosen_one_shows_its_worst() {
+    fn graph_collapses_namespaces_above_50_services_and_keeps_failing_ones_visible() {
         let many = |count| (0..count).map(|number| calls("", &format!("ns{}/s{number}", number % 10))).collect();
         assert_eq!([50, 51, 1_000].map(|count| graph_of(many(count), None).nodes.len()), [51, 11, 11]);
         let mut all: Vec<Calls> = many(1_000);

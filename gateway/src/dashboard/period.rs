@@ -75,21 +75,21 @@ mod tests {
     }
 
     #[test]
-    fn few_calls_have_a_steady_share_and_many_the_present_one() {
+    fn error_rate_is_smoothed_at_low_traffic_and_current_at_high_traffic() {
         assert_eq!(rates(&steadied(report(1.0, 0.0, &[10; 20], &[1; 20]))), ["1.00", "0.09"]);
         assert_eq!(rates(&steadied(report(1.0, 0.3, &[10; 20], &[1; 20]))), ["1.00", "0.12"]);
         assert_eq!(rates(&steadied(report(50.0, 0.0, &[500; 20], &[500; 20]))), ["50.00", "0.00"]);
     }
 
     #[test]
-    fn unanswered_calls_keep_their_share_while_none_fails() {
+    fn occasional_unanswered_calls_keep_their_smoothed_rate() {
         let mut traffic = report(0.0, 0.0, &[1; 20], &[1; 20]);
         traffic.calls.extend(report(1.0, 0.0, &[9; 20], &[0; 20]).calls);
         assert_eq!(rates(&steadied(traffic)), ["0.09", "0.09"]);
     }
 
     #[test]
-    fn a_period_begins_with_the_first_call() {
+    fn averaging_period_starts_at_the_first_call() {
         assert_eq!(rates(&over(report(0.0, 0.0, &[0, 0, 60, 20], &[0, 0, 8, 0]), 15)), ["4.00", "0.40"]);
         assert_eq!(rates(&over(report(0.0, 0.0, &[900, 60, 0, 0, 0, 0, 0], &[0; 7]), 1)), ["1.00", "0.00"]);
         assert_eq!(rates(&over(report(3.0, 1.0, &[0; 7], &[0; 7]), 1)), ["3.00", "1.00"]);

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lead_where_they_say() {
+    fn server_names_resolve_to_gateway_join_or_service_targets() {
         let view = view();
         for (sni, meaning) in [
             ("gateway.us-east.acme.mesh", SniTarget::Gateway),

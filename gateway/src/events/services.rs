@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn active_site_that_counts_as_down_or_has_lost_some_instances_is_no_failover() {
+    fn down_or_partly_ready_active_site_records_no_failover_event() {
         let beside_standby = |west, reach| {
             let own = Some(ClusterSteering { claim: Some(TrafficClaim::Priority(2)), evacuated_permille: 0 });
             let steering = Arc::new(Steering { own, ..Steering::default() });

@@ -84,7 +84,7 @@ fn dry_run_result(cause: Cause, reason: &str) -> Option<DryRunResult> {
 }
 
 #[test]
-fn each_cause_is_found_at_its_step() {
+fn each_failure_cause_is_reported_at_its_step() {
     let reviews = explain_request("shop/reviews", Some(80));
     let step =
         |asked: &ExplainRequest, caller, dry_run_result| failure(asked, caller, dry_run_result).map(|(step, ..)| step);
@@ -151,7 +151,7 @@ fn remedy_for_policy_denial_names_the_principal_to_allow() {
 }
 
 #[test]
-fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
+fn identity_failure_is_attributed_to_certificate_expiry_or_clock_skew() {
     let asked = explain_request("shop/reviews", Some(80));
     let distrust = || dry_run_result(Cause::Identity, "a reason");
     let expired = Proxy { certificate_ends: Some(UnixMillis(1)), ..proxy() };

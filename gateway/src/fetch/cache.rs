@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_is_asked_again_after_a_panic() {
+    async fn url_is_fetched_again_after_a_panic() {
         let mut cache = FetchCache::<()>::new(None);
         let namespace = "shop".parse().expect("valid");
         cache.follow(&[(&namespace, "a".to_owned())].into());

@@ -54,7 +54,7 @@ pub(crate) fn on_loopback(tls: TlsConnector) -> Outside {
 }
 
 #[tokio::test]
-async fn only_listed_servers_are_asked() {
+async fn only_allowlisted_hosts_are_fetched_from() {
     let (address, tls) = provider(watch::channel(BTreeMap::new()).1).await;
     for (listed, is_asked) in
         [("LocalHost", true), ("a.example 127.0.0.0/8", true), ("*.localhost 10.0.0.0/8 127.0.0.2", false), ("", false)]
@@ -69,7 +69,7 @@ async fn only_listed_servers_are_asked() {
 }
 
 #[tokio::test]
-async fn a_silent_address_does_not_keep_the_next_from_being_tried() {
+async fn connect_tries_the_next_address_if_the_first_is_unresponsive() {
     // A listener with a full backlog drops further attempts in silence.
     let silent = tokio::net::TcpSocket::new_v4().expect("a socket");
     silent.bind(([127, 0, 0, 1], 0).into()).expect("bound");

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_port_is_at_the_own_node() {
+    fn node_port_service_yields_the_local_node_address() {
         let spec = json!({ "type": "NodePort", "ports": [{ "port": 15443, "nodePort": 31000 }] });
         assert_eq!(hosts_as_text(&spec, &json!({})).as_deref(), Ok("10.0.0.7:31000"));
     }

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_free_when_it_stays_unchanged_for_its_duration_whatever_its_dates() {
+    fn lease_expiry_uses_observed_renewals_and_ignores_timestamps() {
         let renewed = |second| LeaseSpec {
             holder_identity: Some("isthmus-0".to_owned()),
             lease_duration_seconds: Some(LEASE_SECONDS),

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_says_whether_it_is_in_force_and_others_entries_stay() {
+    fn route_status_reports_acceptance_and_preserves_other_controllers_entries() {
         let name = RouteName::try_from("HTTPRoute shop/canary".to_owned()).expect("valid");
         let service = Parent::Service { service: "shop/reviews".parse().expect("valid"), port: None };
         let mut route = HttpRoute { parents: vec![service], ..HttpRoute::default() };

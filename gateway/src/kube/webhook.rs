@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_due_by_its_own_dates() {
+    fn certificate_renewal_is_due_based_on_its_validity_period() {
         let now = SystemTime::now();
         let day = Duration::from_secs(24 * 3600);
         let certificate = SelfSigned::create(HOST, LIFETIME, now).expect("made").certificate;

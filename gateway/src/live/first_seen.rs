@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_keeps_its_time_until_it_is_gone() {
+    fn problem_keeps_its_first_seen_time_until_it_is_resolved() {
         let seen = FirstSeen::default();
         let since = |now, reasons: &[&str]| -> Vec<u64> {
             let mut problems: Vec<Problem> =

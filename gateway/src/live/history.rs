@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_rate_is_seen_whatever_the_interval_of_reports() {
+    fn steady_rate_is_independent_of_the_report_interval() {
         for interval in [2, 10] {
             let mut history = TrafficHistory::default();
             for report in 1..=200 / interval {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_idlest_make_room() {
+    fn least_recently_active_edges_are_evicted() {
         let mut history = TrafficHistory::default();
         for source in 0..EDGES_MAX + 100 {
             let now = SECOND * u32::try_from(source / 100).expect("small");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_about_a_long_time_is_no_burst() {
+    fn report_covering_a_long_interval_is_spread_over_it() {
         let mut history = TrafficHistory::default();
         history.add("a", SECOND * 1_000, SECOND * 600, edge(1), &calls(6_000));
         let seen = history.recent(SECOND * 1_004, |_| true, true);

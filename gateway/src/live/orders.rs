@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_is_for_the_instances_of_a_service_and_ends_by_itself() {
+    async fn tap_and_log_orders_reach_only_the_services_instances_and_expire() {
         let orders = ObserveOrders::default();
         let service = "shop/reviews".parse::<ServiceName>().expect("valid");
         let here = IpAddr::from([10, 0, 0, 1]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_eight_taps_at_most() {
+    fn at_most_eight_taps_run_at_once() {
         let orders = ObserveOrders::default();
         let service = "shop/reviews".parse::<ServiceName>().expect("valid");
         let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }).map(drop);

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cluster_hears_only_of_calls_that_have_an_end_there() {
+    async fn peer_cluster_sees_only_calls_that_it_sends_or_receives() {
         let live = Live::default();
         let calls = ["own", "west", "east"].map(|cluster| edge("shop/web", "own", cluster));
         let calls = calls.map(|edge| (edge, CallCounts { count: 1, ..CallCounts::default() }));

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_named_as_everywhere() {
+    fn image_references_are_parsed_with_docker_defaults() {
         for (image, expected) in [
             ("ghcr.io/acme/auth:1.0", ("ghcr.io", "acme/auth", "1.0")),
             ("localhost:5000/auth", ("localhost:5000", "auth", "latest")),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_is_in_the_layer_of_webassembly() {
+    fn wasm_layer_is_selected_by_media_type_or_else_the_last_layer() {
         let layer = |kind: &str| ImageLayer { media_type: kind.to_owned(), digest: String::new() };
         let of_istio =
             ["application/vnd.module.wasm.content.layer.v1+wasm", "application/vnd.module.wasm.config.v1+json"]
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_is_taken_out_of_an_archive() {
+    fn wasm_module_is_extracted_from_a_tar_layer() {
         let mut archive = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_size(4);

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_goes_only_to_its_registry() {
+    fn pull_secret_is_sent_only_to_its_registry() {
         let text = r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpi"}, "ghcr.io": {"username": "c", "password": "d"}}}"#;
         let secret = PullSecret(text.into());
         let logins =

@@ -88,7 +88,7 @@ async fn silent_issuer_delays_only_the_first_start() {
 }
 
 #[tokio::test]
-async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
+async fn catalog_gets_new_jwks_and_keeps_the_last_good_keys() {
     let (answers, watched) = watch::channel(BTreeMap::from([("/keys", ("200 OK", key_set("a")))]));
     let (address, tls) = provider(watched).await;
     let (name, catalog) = catalog_with_issuer(&address);
@@ -132,7 +132,7 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
 }
 
 #[test]
-fn a_namespace_cannot_keep_others_from_their_keys() {
+fn one_namespace_cannot_exhaust_the_issuer_limit() {
     let policy = |selects: Vec<Selector>, address: String| {
         let keys = Keys::At(address);
         let rule = JwtRule {

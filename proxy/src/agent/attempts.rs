@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn gateways_take_turns_and_proofs_change_with_each_round() {
+    fn attempts_rotate_through_gateways_and_alternate_auth_method_per_round() {
         let mut attempts = AttachAttempts::new(vec![gateway(1), gateway(2)]);
         let tried: Vec<_> = (0..6).map(|_| attempts.next_attempt(true)).collect();
         let expected = [AuthMethod::Certificate, AuthMethod::Token, AuthMethod::Certificate]
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn learnt_gateways_follow_configured_ones_and_are_replaced() {
+    fn discovered_gateways_are_tried_after_configured_ones_and_replaced_on_update() {
         let port = |number: u16| SocketAddr::from(([127, 0, 0, 1], number));
         let mut attempts = AttachAttempts::new(vec![gateway(1)]);
         attempts.next_attempt(true);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn on_the_socket_the_user_is_the_proof_every_time() {
+    fn unix_socket_always_authenticates_by_user() {
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
         let mut attempts = AttachAttempts::new(vec![socket.clone()]);
         for certified in [false, true, true] {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_from_100_ms_to_2_s_and_differ() {
+    fn backoff_doubles_from_100_ms_to_2_s_with_jitter() {
         let mut attempts = AttachAttempts::new(vec![gateway(1)]);
         let millis = |attempts: &AttachAttempts, random| attempts.next_backoff(random).as_millis();
         attempts.next_attempt(true);

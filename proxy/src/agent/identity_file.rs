@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lifetime_that_is_over_is_no_loop() {
+    fn expired_certificate_is_renewed_after_a_minimum_delay() {
         assert_eq!(renew_after(Duration::ZERO, 5), RENEWAL_MIN);
         assert!(renew_after(Duration::MAX, 5) < Duration::MAX);
     }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_reported_once_as_soon_as_there_is_room() {
+    fn plaintext_client_is_reported_once_when_the_queue_has_room() {
         let (clients, mut waiting) = PlaintextClients::new();
         let client = |number: usize| IpAddr::from([10, 0, 0, u8::try_from(number).expect("small")]);
         for number in 0..=WAITING_MAX {

@@ -100,7 +100,7 @@ async fn plaintext_clients_are_reported() {
 }
 
 #[tokio::test]
-async fn first_contact_brings_identity_view_and_answers() {
+async fn first_attach_delivers_identity_view_and_lookup_results() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(full(&federation, &["shop/reviews"]));
     let gateway = FakeGateway::start(&federation, known, LIFETIME).await;
@@ -233,7 +233,7 @@ async fn a_refused_update_ends_the_stream_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn roots_and_denials_that_make_no_sense_are_refused_and_the_old_ones_kept() {
+async fn invalid_roots_are_rejected_and_the_old_ones_kept() {
     let federation = Federation::new("us-east");
     let good = full(&federation, &["shop/reviews"]);
     let (facts, known) = watch::channel(good.clone());

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn generations_grow_over_streams_whatever_the_gateway_counts() {
+    fn view_generation_increases_monotonically_across_streams() {
         let mut views = ViewTracker::new(site());
         let questions = Questions::default();
         let mut published = Vec::new();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_are_kept_and_each_once() {
+    fn subscriptions_are_deduplicated_and_evicted_least_recent_first() {
         let mut questions = Questions::default();
         assert!(questions.subscribe(question(0)));
         assert!(questions.subscribe(LookupKey::Address([10, 0, 0, 1].into())));

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_taken_out_as_they_come() {
+    fn messages_are_decoded_incrementally() {
         let framed = framed(b"hello");
         let mut input = BytesMut::from(&framed[..7]);
         assert_eq!(next_message(&mut input, 5), Ok(None));

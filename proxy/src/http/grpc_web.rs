@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_decoded_wherever_it_is_cut_and_padded() {
+    fn base64_is_decoded_across_chunk_boundaries_and_padding() {
         let text = b"AAAAAAE=YQ==";
         for cut in 0..text.len() {
             let mut rest = Vec::new();

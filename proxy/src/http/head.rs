@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_single_chunked_is_understood() {
+    fn transfer_encoding_must_be_a_single_chunked() {
         let framed = |codings: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for coding in codings {

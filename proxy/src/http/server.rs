@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_of_http2_without_requests_is_sent_away_although_it_answers_pings() {
+    async fn idle_http2_connection_gets_goaway_even_if_it_answers_pings() {
         const LONG: Duration = Duration::from_secs(200);
         for carries in [PeerKind::SingleClient, PeerKind::ExternalHosts(2 * LONG)] {
             let (near, far) = duplex(1 << 16);

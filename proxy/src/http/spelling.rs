@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_keep_their_spelling_in_any_order_and_others_stay_in_lower_case() {
+    fn recorded_header_case_is_preserved_and_other_names_stay_lowercase() {
         let mut sent = Extensions::new();
         let mut headers = HeaderMap::new();
         let mut received = Extensions::new();

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn every_protocol_that_carries_no_requests_may_be_asked_for() {
+    fn upgrade_is_recognized_only_for_bodyless_requests_and_non_http_protocols() {
         let asking = [("connection", "keep-alive, Upgrade"), ("upgrade", "WebSocket")];
         assert_eq!(asked(&request(&asking)).as_deref(), Some("websocket"));
         assert_eq!(asked(&request(&[asking[0], ("upgrade", "tcp")])).as_deref(), Some("tcp"));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_comes_out_of_the_common_form_as_it_went_in() {
+    fn upgrade_request_round_trips_through_extended_connect() {
         for (method, protocol, has_key) in [(Method::GET, "websocket", true), (Method::POST, "tcp", false)] {
             let mut request = request(&[("connection", "upgrade"), ("upgrade", protocol)]);
             *request.method_mut() = method.clone();

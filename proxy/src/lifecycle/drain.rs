@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_may_know_first_that_the_workload_is_ready() {
+    async fn new_session_of_an_unready_workload_waits_briefly_for_readiness() {
         let (drain, publish) = start_drain_tracking(Some(false));
         assert_eq!(time_until_drain(&drain, None).await, Some(READY_WITHIN));
         let (ended, _) = tokio::join!(time_until_drain(&drain, None), async { publish.send_replace(view(Some(true))) });

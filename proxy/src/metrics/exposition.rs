@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn series_have_all_labels_and_no_empty_one() {
+    fn series_have_all_istio_labels_with_non_empty_values() {
         let metrics = metrics();
         let pairs = &metrics.1.pairs;
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn series_that_are_the_same_without_a_label_are_one() {
+    fn series_are_merged_when_a_distinguishing_label_is_removed() {
         let metrics = metrics();
         for version in ["v1", "v2"] {
             let names = format!("web-{version}/web/{version}").parse().ok();

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_more_streams_are_stalled_the_less_each_may_hold() {
+    fn stream_window_shrinks_as_more_streams_stall() {
         assert_eq!([0, 1, 16].map(window_for), [STREAM_WINDOW; 3]);
         assert_eq!([17, 32, 33, 450].map(window_for), [1 << 19, 1 << 19, 1 << 18, 1 << 15]);
         assert_eq!(window_for(usize::MAX / 4), WINDOW_MIN);

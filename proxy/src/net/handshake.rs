@@ -114,7 +114,7 @@ mod tests {
     use crate::net::limits::{ConnectionLimit, ListenerLimits};
 
     #[tokio::test]
-    async fn a_connection_that_says_nothing_and_leaves_is_no_failed_handshake() {
+    async fn connection_closed_without_data_is_not_counted_as_a_failed_handshake() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let metrics = Metrics::register(&mut Registry::default());

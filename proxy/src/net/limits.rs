@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_counted_by_source_and_in_all() {
+    fn connections_are_limited_per_source_and_in_total() {
         let (gate, open) = gate();
         let mapped = "::ffff:10.0.0.1".parse().expect("valid");
         let first = gate.try_admit(ip(1)).expect("room");
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_counts_for_the_source_behind_a_load_balancer_once_that_is_known() {
+    fn permit_moves_from_the_load_balancer_to_the_real_client_address() {
         let (gate, open) = gate();
         let balancer = ip(9);
         let mut moved: Vec<ConnectionPermit> = Vec::new();

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_compared_in_one_form() {
+    fn ipv4_mapped_addresses_match_ipv4_load_balancer_networks() {
         let networks = ["10.0.0.0/24", "2001:db8::/64"].map(|network| network.parse().expect("valid"));
         let load_balancers = LoadBalancers::new(&networks, "here");
         for (peer, expected) in [

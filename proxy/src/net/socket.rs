@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_that_does_not_read_is_given_up() {
+    async fn user_timeout_breaks_a_connection_whose_peer_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let peer = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let mut stream = TcpStream::from(listener.accept().await.expect("accepted").0);

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_has_its_mode_and_takes_the_place_of_a_dead_one() {
+    async fn bind_sets_the_socket_mode_and_replaces_a_stale_socket() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("api.sock");
         assert!(!answers(&path), "nobody is there");

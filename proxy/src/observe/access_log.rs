@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_have_lines_with_their_bytes_and_no_path() {
+    fn tcp_connections_are_logged_with_byte_counts_and_no_path() {
         let log = log();
         let settings = TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() };
         let upstream = Some(([10, 0, 0, 7], 15006).into());
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn by_default_failures_are_logged_and_ten_of_them_a_second() {
+    fn default_settings_log_only_failures_and_at_most_ten_per_second() {
         let log = log();
         let settings = TelemetrySettings::default();
         let details = details();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_does_not_read_costs_lines_and_not_memory() {
+    fn stalled_log_reader_causes_dropped_lines_and_memory_stays_bounded() {
         let log = log();
         let settings = TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() };
         let details = details();

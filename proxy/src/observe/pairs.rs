@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_account_has_few_workloads_and_a_foreign_cluster_a_part_of_the_table() {
+    fn cardinality_is_limited_per_service_account_and_per_remote_cluster() {
         let pairs = Pairs::new(200);
         let named = |number: usize| end("spiffe://us-west.acme.mesh/ns/shop/sa/a", &format!("a-{number}/a/v1"));
         for number in (0..1_000).chain(0..1_000) {

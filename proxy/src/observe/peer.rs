@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_three_short_words() {
+    fn workload_names_must_be_three_short_slash_separated_parts() {
         let long = format!("{}/a/b", "a".repeat(NAME_LEN_MAX + 1));
         for text in ["", "a", "a/b", "a/b/", "a//b", "a/b/c/d", "a/b/c d", "a/b/ä", "a/b/\"", &long] {
             assert_eq!(text.parse::<WorkloadNames>(), Err(NotNames), "{text}");

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_is_known_by_service_account_workload_and_app() {
+    fn caller_filter_matches_service_account_workload_or_app() {
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/web".parse().ok();
         let caller = PairEnd { id, names: "front-7/front/v1".parse().ok(), cluster: None };
         for (wanted, expected) in [

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_keep_their_trace_and_do_not_decide() {
+    fn untrusted_client_keeps_its_trace_id_but_not_its_sampling_decision() {
         let (trace, headers) = begin(&[("traceparent", PARENT)], 0, false);
         assert!(trace.is_none());
         assert_eq!(headers["traceparent"], PARENT.replace("-01", "-00"), "nobody here writes spans for it");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn spans_wait_for_others_and_not_for_ever() {
+    async fn spans_are_batched_until_size_limit_or_timeout() {
         let spans = Spans::default();
         spans.add(Bytes::from_static(b"a"));
         let began = Instant::now();

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_changed_as_the_option_says() {
+    fn header_mutation_follows_its_append_action() {
         let option = |key: &str, append: bool, action: AppendAction| HeaderValueOption {
             header: Some(Value { key: key.to_owned(), value: "new".to_owned(), raw_value: Vec::new() }),
             append: append.then_some(BoolValue { value: true }),

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn http_begins_with_a_request_line_or_the_preface_and_all_else_is_bytes() {
+    fn request_line_or_preface_is_detected_as_http_and_all_else_as_tcp() {
         use DownstreamProtocol::{Bytes, Http1, Http2};
         for (text, expected) in [
             ("GET / HTTP/1.1\r\n", Http1),
@@ -314,7 +314,7 @@ mod tests {
     proptest! {
         /// Fragmentation does not change the result.
         #[test]
-        fn more_bytes_change_nothing(text in "(\r\n)?(GET|PRI|\\*|[a-z]{0,3}) ?[ -~\r\n]{0,30}(HTTP/[12]\\.[01])?\r?\n?", more in "[ -~\r\n]{0,9}") {
+        fn detected_protocol_does_not_change_with_more_bytes(text in "(\r\n)?(GET|PRI|\\*|[a-z]{0,3}) ?[ -~\r\n]{0,30}(HTTP/[12]\\.[01])?\r?\n?", more in "[ -~\r\n]{0,9}") {
             let whole = [text.as_bytes(), more.as_bytes()].concat();
             if let Some(clear) = detect_protocol(text.as_bytes()) {
                 prop_assert_eq!(detect_protocol(&whole), Some(clear));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn of_http_servers_only_those_of_http2_speak_first() {
+    fn http2_server_is_detected_by_its_settings_frame() {
         for (said, expected) in [
             (&b"\0\0\x12\x04\0\0\0\0\0\0\x03"[..], Some(true)),
             (b"\0\0\x12\x04", None),
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_to_speak_decides() {
+    async fn protocol_is_detected_from_whichever_side_sends_first() {
         for (client_says, server_says, expected) in [
             (&b"GET / HTTP/1.1\r\n"[..], &b""[..], DownstreamProtocol::Http1),
             (b"hello\n", b"", DownstreamProtocol::Bytes),
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_after_a_long_silence_is_a_request() {
+    async fn delayed_request_is_detected_as_http_until_the_idle_timeout() {
         for (silence, expected) in
             [(IDLE_MAX / 2, DownstreamProtocol::Http1), (2 * IDLE_MAX, DownstreamProtocol::Bytes)]
         {

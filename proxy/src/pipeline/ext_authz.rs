@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_changes_no_header_that_data_planes_vouch_for() {
+    fn ext_authz_response_cannot_change_protected_headers() {
         let headers =
             ["x-user", "Host", ":path", "X-Forwarded-Client-Cert", "x-isthmus-authority", "Transfer-Encoding"];
         let ok = OkHttpResponse {
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_with_another_code_than_0_refuses() {
+    fn only_a_non_zero_grpc_status_denies_the_request() {
         assert!(matches!(from_grpc_response(CheckResponse::default()), ExtAuthzResponse::Admits { .. }));
         for (response, expected) in [
             (CheckResponse { status: Some(Status { code: 7 }), ..CheckResponse::default() }, 403),

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_of_plugins_are_shown_with_the_names_that_they_gave() {
+    fn plugin_metrics_are_exposed_under_their_own_names() {
         let metrics = PluginMetrics::default();
         let names = ["shop/a", "shop/b"].map(|name| {
             let (namespace, name) = name.split_once('/').expect("two parts");

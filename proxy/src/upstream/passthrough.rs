@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_is_cut_whichever_end_is_seen_first() {
+    fn forwarding_loop_is_detected_whichever_end_registers_first() {
         let passthrough = Passthrough::default();
         let there = flow("10.0.0.1:40000", "10.9.9.9:80");
         for (first, second) in [(SocketOwner::Client, SocketOwner::Own), (SocketOwner::Own, SocketOwner::Client)] {

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_connections_of_a_burst_all_serve_the_next_one() {
+    async fn pool_keeps_all_connections_of_a_burst() {
         let kept = Arc::new(ConnectionPool::default());
         let (burst, _far): (Vec<_>, Vec<_>) = (0..1_000).map(|_| connection(&kept)).unzip();
         burst.into_iter().for_each(|used| kept.put_idle(address(), used, IDLE_MAX));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_its_peer_closed_is_not_taken_and_one_beneath_it_is() {
+    async fn pool_skips_and_drops_connections_closed_by_the_peer() {
         let kept = Arc::new(ConnectionPool::default());
         let (open, _far) = connection(&kept);
         let (closed, far) = connection(&kept);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_kept_as_long_as_its_rule_says_and_is_fresh_for_less() {
+    async fn idle_connection_is_kept_for_its_idle_timeout_but_goes_stale_sooner() {
         let kept = Arc::new(ConnectionPool::default());
         let idle_max = 10 * IDLE_MAX;
         let (open, mut far) = connection(&kept);

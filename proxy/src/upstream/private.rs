@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ntlm_and_negotiate_log_a_connection_in() {
+    fn only_ntlm_and_negotiate_are_connection_based_authentication() {
         for (value, expected) in [
             ("NTLM TlRMTVNTUAAB", true),
             ("negotiate", true),

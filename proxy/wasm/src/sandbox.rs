@@ -140,10 +140,10 @@ mod tests {
     const INSIDE: &str = "ISTHMUS_TEST_INSIDE_SANDBOX";
 
     #[test]
-    fn no_file_socket_or_process_can_be_had() {
+    fn sandbox_denies_files_sockets_processes_and_large_allocations() {
         let own = std::env::current_exe().expect("the test's program");
         if std::env::var_os(INSIDE).is_none() {
-            let name = "sandbox::tests::no_file_socket_or_process_can_be_had";
+            let name = "sandbox::tests::sandbox_denies_files_sockets_processes_and_large_allocations";
             let output = Command::new(own).args(["--exact", name]).env(INSIDE, "1").output().expect("it runs");
             let printed = String::from_utf8_lossy(&output.stdout);
             assert!(output.status.success() && printed.contains("1 passed"), "{output:?}");

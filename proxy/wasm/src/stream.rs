@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_gathered_while_it_is_held_back() {
+    fn paused_body_is_buffered_until_resumed() {
         let mut message = Message::default();
         message.take(part(true, 3, None, false));
         message.due();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_are_held_back_hold_everything_back() {
+    fn paused_headers_also_hold_back_body_and_trailers() {
         let mut message = Message::default();
         message.take(part(true, 3, Some(&[]), true));
         message.due();

@@ -64,7 +64,7 @@ fn plugin(more: &str) -> String {
 }
 
 #[test]
-fn a_program_for_wasi_finds_its_environment_and_writes_lines() {
+fn wasi_module_reads_its_environment_and_writes_log_lines() {
     let mut program = Program::start(
         r#"(module
             (import "wasi_snapshot_preview1" "environ_get" (func $environment (param i32 i32) (result i32)))
@@ -142,7 +142,7 @@ fn a_module_that_cannot_start_reports_the_reason() {
 }
 
 #[test]
-fn a_request_that_makes_the_plugin_fail_ends_and_the_others_go_on() {
+fn plugin_trap_fails_only_the_request_that_caused_it() {
     // The plug-in traps on requests without headers.
     let mut program = Program::start(&plugin(
         r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)

@@ -41,7 +41,7 @@ fn application(cluster: &Cluster, number: u8) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl, python3"]
-async fn an_application_may_speak_tls_itself() {
+async fn tls_is_originated_to_applications_and_external_hosts() {
     let certified = rcgen::generate_simple_self_signed(["app.shop.localhost".to_owned()]).expect("a certificate");
     let authority = pem("CERTIFICATE", certified.cert.der());
     let mut east = Cluster::new("us-east", "found: true");

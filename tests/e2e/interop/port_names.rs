@@ -67,7 +67,7 @@ async fn header_case_is_preserved_and_http1_server_works_on_a_port_named_http2()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn tls_passes_a_port_named_http_and_hides_no_request() {
+async fn tls_passes_through_a_port_named_http_but_cannot_smuggle_a_request() {
     let keys = tempfile::tempdir().expect("a directory");
     certify_app(keys.path(), &format!("DNS:{}", host("secure"))).await;
     let mut plain = None;

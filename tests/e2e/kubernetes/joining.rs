@@ -10,7 +10,7 @@ use crate::workload::service_export;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn what_kubectl_exports_answers_in_another_cluster() {
+async fn watched_service_export_is_reachable_from_another_cluster() {
     let turn = Turn::take(Scope::Exclusive).await;
     let [kubernetes, _] = turn.clusters;
     kubernetes.apply(include_str!("../../../deploy/chart/crds/serviceexports.yaml")).await;

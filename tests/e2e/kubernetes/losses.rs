@@ -60,7 +60,7 @@ impl Kubernetes {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes to destroy, five minutes: `just nightly` runs it"]
-async fn a_node_and_then_the_first_cluster_are_lost() {
+async fn federation_survives_the_loss_of_a_node_and_of_the_founding_cluster() {
     let Turn { clusters: [east, west], .. } = &Turn::unjoined().await;
     let contexts = east.kubectl(["config", "get-contexts", "-o", "name"], "").await;
     let third = Kubernetes {

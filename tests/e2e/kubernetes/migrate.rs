@@ -47,7 +47,7 @@ spec:
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn the_plan_sorts_objects_as_the_gateways_judge_them() {
+async fn the_plan_validates_objects_as_the_gateways_do() {
     let Clusters { east, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     east.apply(LEGACY).await;
     let plan = east.isthmus(["migrate", "plan", "-n", "legacy", "-o", "json"]).await;

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_aligned_and_judged() {
+    fn report_aligns_figures_and_marks_missed_targets() {
         let mut report = Report::default();
         report.figure("median", Quantity::Time(Duration::from_micros(1_250)));
         assert!(report.all_met(), "a figure without a target misses none");
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_may_be_reached_is_met_at_it() {
+    fn at_most_target_is_inclusive() {
         let mut report = Report::default();
         report.at_most("ratio", Quantity::Times(0.5), Quantity::Times(0.5));
         assert!(report.all_met());

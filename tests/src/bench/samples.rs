@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_samples_that_were_seen() {
+    fn percentiles_are_actual_samples() {
         let hundred = samples((1..=100).rev());
         let millis = [0, 1, 50, 99, 100].map(|percent| hundred.percentile(percent).as_millis());
         assert_eq!(millis, [1, 1, 50, 99, 100]);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_seen_is_no_panic() {
+    fn max_of_no_samples_is_zero() {
         assert_eq!(samples([]).max(), Duration::ZERO);
     }
 }

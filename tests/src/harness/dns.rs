@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_with_their_pointers() {
+    fn compressed_names_in_answers_are_parsed() {
         let mut message = header(0x8480, 2);
         message.extend(&question(7, "_http._tcp.a.b", RecordType::Srv).expect("a name")[12..]);
         message.extend([0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 5, 0, 10, 0, 1, 0, 2, 0x23, 0x78, 1, b'x', 0xc0, 23]);

@@ -24,7 +24,7 @@ fn state(pid: &str) -> Option<char> {
 }
 
 #[tokio::test]
-async fn output_is_kept_and_the_end_is_seen() {
+async fn process_output_and_exit_code_are_captured() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = shell("echo $GREETING; echo oops >&2; exit 3", directory.path());
     assert_eq!(process.wait().await.code(), Some(3));
@@ -47,7 +47,7 @@ async fn processes_pause_resume_and_die_on_signals() {
 }
 
 #[tokio::test]
-async fn dropping_a_process_takes_its_children_along() {
+async fn dropping_a_process_kills_its_children() {
     let directory = tempfile::tempdir().expect("a directory");
     let process = shell("sleep 1000 & echo child $! up; wait", directory.path());
     process.wait_for_output("up").await;
@@ -67,7 +67,7 @@ fn a_missing_binary_is_named() {
 }
 
 #[test]
-fn blocks_are_distinct_and_clear_of_the_demo() {
+fn loopback_blocks_overlap_neither_each_other_nor_the_demo() {
     let blocks: Vec<Loopback> = (0..20).map(|_| Loopback::block()).collect();
     let mut names: Vec<String> = blocks.iter().map(Loopback::cidr).collect();
     names.sort();

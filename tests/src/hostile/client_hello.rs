@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_replaced_and_lengths_corrected() {
+    fn with_names_replaces_sni_extensions_and_fixes_lengths() {
         let named = [&[0, 0, 0, 6, 0, 4, 0, 0, 1, b'a'][..], VERSIONS].concat();
         let unnamed = hello(56, 52, VERSIONS);
         assert_eq!(with_names(&hello(66, 62, &named), &[]), unnamed);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_written_as_they_are_meant() {
+    fn sni_cases_encode_to_the_intended_bytes() {
         let names = |what: &str| cases("a.b.c").into_iter().find(|case| case.what == what).expect("a case").names;
         assert_eq!(names("the right name in mixed case"), [b"\0\x08\0\0\x05A.b.C"]);
         assert_eq!(names("two extensions that agree"), [b"\0\x08\0\0\x05a.b.c"; 2]);

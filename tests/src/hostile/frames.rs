@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_frame_is_the_rest() {
+    fn split_last_separates_the_last_frame() {
         let first = frame(DATA, 0, 1, &[b'x'; 300]);
         let second = frame(DATA, END_STREAM, 1, b"");
         assert_eq!(split_last(&[&first[..], &second].concat()), (&first[..], &second[..]));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_are_read_as_they_are_written() {
+    fn status_is_decoded_from_indexed_literal_and_huffman_forms() {
         for (block, expected) in [
             (&[0x88][..], 200),
             (&[0x8c], 400),

@@ -106,7 +106,7 @@ async fn jitter_keeps_the_order_of_a_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_on_the_wire_is_bounded() {
+async fn bytes_in_flight_are_bounded() {
     let shape = Shape { delay: Duration::from_secs(3_600), ..Shape::default() };
     let (mut near, _far, _lane, _carrying) = pipe(shape, 0);
     let mut sent = 0_usize;
@@ -117,7 +117,7 @@ async fn what_is_on_the_wire_is_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stall_loses_nothing() {
+async fn stall_delays_data_without_loss() {
     let (mut near, mut far, lane, _carrying) = pipe(Shape::default(), 0);
     lane.set_fault(Fault::Stall);
     near.write_all(b"held").await.expect("the pipe is open");
@@ -129,7 +129,7 @@ async fn a_stall_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blackhole_takes_everything_and_its_streams_do_not_survive_it() {
+async fn blackhole_discards_data_and_resets_the_stream_when_healed() {
     let (mut near, mut far, lane, carrying) = pipe(Shape::default(), 0);
     lane.set_fault(Fault::Blackhole);
     near.write_all(&vec![0; 10 * DUPLEX_LEN]).await.expect("a blackhole never pushes back");
@@ -181,7 +181,7 @@ async fn kind_of_end(stream: &mut TcpStream) -> io::ErrorKind {
 }
 
 #[tokio::test]
-async fn a_link_carries_both_ways_counts_and_passes_the_end_on() {
+async fn link_forwards_and_counts_both_directions_and_propagates_eof() {
     let (link, _block) = link().await;
     let mut stream = dial(&link).await.expect("listening");
     echo(&mut stream, b"hello").await.expect("passes");
@@ -208,7 +208,7 @@ async fn a_real_round_trip_takes_twice_the_delay() {
 }
 
 #[tokio::test]
-async fn a_cut_resets_and_refuses_until_it_heals() {
+async fn cut_link_resets_and_refuses_connections_until_healed() {
     let (link, _block) = link().await;
     let mut stream = dial(&link).await.expect("listening");
     echo(&mut stream, b"hello").await.expect("passes");
@@ -220,7 +220,7 @@ async fn a_cut_resets_and_refuses_until_it_heals() {
 }
 
 #[tokio::test]
-async fn a_blackhole_accepts_and_is_silent_and_then_resets() {
+async fn blackholed_link_accepts_connections_and_resets_them_when_healed() {
     let (link, _block) = link().await;
     let mut old = dial(&link).await.expect("listening");
     echo(&mut old, b"hello").await.expect("passes");
@@ -240,7 +240,7 @@ async fn a_blackhole_accepts_and_is_silent_and_then_resets() {
 }
 
 #[tokio::test]
-async fn a_one_way_stall_lets_the_other_way_pass() {
+async fn one_way_stall_does_not_block_the_other_direction() {
     let (link, _block) = link().await;
     let mut stream = dial(&link).await.expect("listening");
     echo(&mut stream, b"hello").await.expect("passes");
@@ -255,7 +255,7 @@ async fn a_one_way_stall_lets_the_other_way_pass() {
 }
 
 #[tokio::test]
-async fn a_mesh_has_a_link_for_every_ordered_pair_and_parts_as_told() {
+async fn mesh_links_every_ordered_pair_and_supports_partitions() {
     let block = Loopback::block();
     let mut sites = Vec::new();
     for name in ["us-east", "us-west", "eu-central"] {

@@ -142,7 +142,7 @@ fn modules_are_named_after_what_they_do() {
 }
 
 #[test]
-fn a_type_name_has_one_meaning() {
+fn type_names_are_unique_across_the_workspace() {
     // The parts of a command and of a manifest mean the same in each module that has them.
     let is_conventional =
         |name: &str| ["Command", "Manifest"].contains(&name) || name.ends_with("Args") || name.ends_with("Spec");
@@ -166,7 +166,7 @@ fn a_type_name_has_one_meaning() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_starts_with_a_module_doc_comment() {
     // The unit tests of a module are for what the module is for.
     let modules = sources().filter(|path| !path.ends_with("tests.rs"));
     let undocumented = modules.filter(|path| !read(path).starts_with("//!")).map(|path| short(&path));
@@ -174,7 +174,7 @@ fn every_file_says_what_it_is_for() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn sources_have_no_markers_of_unfinished_work() {
     // Put together here, so that this file does not hold what it looks for.
     let marks =
         [["to", "do!("], ["unimple", "mented!("], ["FIX", "ME"], ["TO", "DO"], ["XX", "X:"]].map(|mark| mark.concat());
@@ -228,7 +228,7 @@ fn packages() -> Vec<Value> {
 }
 
 #[test]
-fn dependencies_point_one_way() {
+fn crates_depend_only_on_allowed_crates() {
     let allowed = BTreeMap::from(ALLOWED);
     let mut offenders = Vec::new();
     for package in packages() {
@@ -439,7 +439,7 @@ fn declared(manifest: &str, wanted: impl Fn(&str) -> bool) -> Vec<&str> {
 }
 
 #[test]
-fn every_dependency_says_why_it_is_there() {
+fn every_workspace_dependency_has_a_comment() {
     let manifest = read(&root().join("Cargo.toml"));
     let declared = declared(&manifest, |section| section == "[workspace.dependencies]");
     assert!(declared.len() > 10, "the table was found");

@@ -93,7 +93,7 @@ fn doc_links_in_sources_and_earlier_releases_resolve() {
 }
 
 #[test]
-fn programs_name_no_page_that_only_forwards() {
+fn programs_do_not_link_to_redirect_pages() {
     let forwarding = RELEASED_DOC_LINKS.map(|address| address.split('#').next().unwrap_or(address));
     let offenders = files().into_iter().filter(|path| !is_test(path)).filter_map(|path| {
         let text = read(&path);

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_is_whole_when_every_call_was_answered_to_the_right_caller() {
+    fn call_tree_check_rejects_failed_calls_and_wrong_caller_identities() {
         let tree = |caller: &str| {
             let ratings = json!({ "cluster": "us-west", "service": "ratings", "caller": caller, "calls": {} });
             json!({ "cluster": "us-east", "service": "reviews", "caller": null, "calls": { "ratings": ratings } })
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_greeter_greets_and_repeats() {
+    async fn greet_reads_the_greeting_from_an_echo_server() {
         let (client, mut server) = tokio::io::duplex(64);
         let greeter = async {
             server.write_all(b"hello from us-west/greeter\n").await?;

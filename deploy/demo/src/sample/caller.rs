@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_proxy_is_believed() {
+    fn caller_identity_comes_from_the_last_xfcc_element() {
         let identity_in = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(HEADER, value.parse().expect("valid"));

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_go_to_browsers_and_to_who_asks() {
+    fn html_is_selected_by_accept_header_or_format_parameter() {
         let browser = HeaderMap::from_iter([(header::ACCEPT, "text/html,*/*".parse().expect("valid"))]);
         let uri = |text: &'static str| Uri::from_static(text);
         assert!(wanted(&uri("/"), &browser));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_say_is_escaped() {
+    fn page_escapes_html_in_upstream_responses() {
         let page = render(&json!({ "service": "<script>", "calls": { "<b>": { "error": "\"&" } } }));
         assert!(page.contains("&lt;script&gt;") && page.contains("&lt;b&gt;: &quot;&amp;"), "{page}");
         assert!(!page.contains("<script>"));

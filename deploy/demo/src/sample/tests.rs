@@ -109,7 +109,7 @@ async fn calls_go_through_the_proxy_in_absolute_form() {
 }
 
 #[tokio::test]
-async fn services_that_call_each_other_in_a_circle_stop() {
+async fn call_cycle_stops_at_the_depth_limit() {
     let reviews = Running::start("reviews", None, vec!["me=http://127.0.0.1:1/".parse().expect("valid")]).await;
     let story = reviews.json("/", (call::DEPTH_HEADER, "8")).await;
     let error = story["calls"]["me"]["error"].as_str().expect("an error");
@@ -128,7 +128,7 @@ async fn browsers_get_a_page_and_health_checks_plain_text() {
 }
 
 #[tokio::test]
-async fn the_line_server_speaks_first() {
+async fn tcp_echo_server_sends_a_greeting_and_echoes() {
     let app = Running::start("ratings", None, Vec::new()).await;
     let mut lines = BufReader::new(TcpStream::connect(app.echo).await.expect("it listens")).lines();
     assert_eq!(lines.next_line().await.expect("text").as_deref(), Some("hello from us-east/ratings"));

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_over_authorities_that_lasts_is_accepted_and_nothing_else() {
+    fn root_must_be_a_long_lived_p256_ca_that_may_sign_intermediates() {
         let now = SystemTime::now();
         let key = KeyPair::generate().expect("made");
         let until = now + 2 * ROOT_VALIDITY_LEFT_MIN;

@@ -25,7 +25,7 @@ fn parse(der: &[u8]) -> X509Certificate<'_> {
 }
 
 #[test]
-fn the_root_is_an_authority_over_authorities() {
+fn root_is_a_ca_with_path_length_one() {
     let federation = TestFederation::found();
     let root = parse(federation.root.certificate());
     assert_eq!(root.subject().to_string(), "O=acme.mesh, CN=acme.mesh root");
@@ -40,7 +40,7 @@ fn the_root_is_an_authority_over_authorities() {
 }
 
 #[test]
-fn an_intermediate_is_bound_to_its_trust_domain() {
+fn intermediate_is_name_constrained_to_its_trust_domain() {
     let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     assert_eq!(*east.trust_domain(), trust_domain("us-east"));
@@ -80,7 +80,7 @@ fn a_leaf_records_its_token_in_exactly_one_form() {
 }
 
 #[test]
-fn a_leaf_is_an_svid_and_nothing_else() {
+fn leaf_certificate_follows_the_x509_svid_profile() {
     let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let key = PrivateKey::generate().expect("generated");
@@ -135,7 +135,7 @@ fn no_certificate_outlives_its_issuer() {
 }
 
 #[test]
-fn authorities_sign_only_for_their_own() {
+fn ca_refuses_to_sign_outside_its_trust_domain_or_federation() {
     let federation = TestFederation::found();
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let west = id("spiffe://us-west.acme.mesh/ns/shop/sa/reviews");
@@ -147,7 +147,7 @@ fn authorities_sign_only_for_their_own() {
 }
 
 #[test]
-fn the_root_signs_gateways_and_clusters_sign_workloads() {
+fn intermediate_cannot_sign_gateways_and_root_cannot_sign_workloads() {
     let federation = TestFederation::found();
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let gateway = id("spiffe://us-east.acme.mesh/gateway/gw-1");
@@ -166,7 +166,7 @@ fn certified(federation: &TestFederation) -> GatewayCredentials {
 }
 
 #[test]
-fn a_root_survives_on_disk_and_keeps_its_key_private() {
+fn root_round_trips_on_disk_with_private_permissions() {
     let federation = TestFederation::found();
     let dir = tempfile::tempdir().expect("a directory");
     let data = dir.path().join("data");
@@ -207,7 +207,7 @@ fn a_sealed_root_opens_only_for_the_gateway_that_it_was_sealed_to() {
 }
 
 #[test]
-fn a_gateways_credentials_are_replaced_whole_and_a_crash_in_between_is_made_good() {
+fn gateway_credentials_are_replaced_atomically_and_recovered_after_a_crash() {
     let federation = TestFederation::found();
     let dir = tempfile::tempdir().expect("a directory");
     let next = dir.path().join("identity.next");
@@ -237,14 +237,14 @@ fn a_gateways_credentials_are_replaced_whole_and_a_crash_in_between_is_made_good
 }
 
 #[test]
-fn asking_again_asks_for_the_same_keys() {
+fn repeated_csrs_reuse_the_stored_keys() {
     let dir = tempfile::tempdir().expect("a directory");
     let requests = || GatewayKeys::load_or_generate(dir.path()).and_then(|keys| keys.requests()).expect("requested");
     assert!(requests().same_keys(&requests()));
 }
 
 #[test]
-fn certificates_for_other_keys_or_of_another_kind_are_refused() {
+fn swapped_certificates_and_mismatched_keys_are_rejected() {
     let federation = TestFederation::found();
     let keys = GatewayKeys::generate().expect("made");
     let mut requests = keys.requests().expect("requested");
@@ -274,7 +274,7 @@ fn a_key_that_others_can_read_is_refused() {
 }
 
 #[test]
-fn files_of_other_content_are_refused() {
+fn invalid_or_missing_key_file_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("some.key");
     let huge = format!("-----BEGIN PRIVATE KEY-----\n{}", "A".repeat(1 << 20));
@@ -291,7 +291,7 @@ fn files_of_other_content_are_refused() {
 }
 
 #[test]
-fn keys_and_certificates_must_belong_together() {
+fn mismatched_key_and_certificate_are_rejected() {
     let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let other = || PrivateKey::generate().expect("generated");
@@ -331,7 +331,7 @@ fn refusal(csr: &[u8]) -> RequestError {
 }
 
 #[test]
-fn requests_that_ask_for_more_than_a_key_are_refused() {
+fn csr_with_requested_extensions_is_rejected() {
     let key = KeyPair::generate().expect("generated");
     let uri = |text: &str| SanType::URI(text.try_into().expect("ASCII"));
     let cases: Vec<(&str, Vec<u8>)> = vec![
@@ -358,7 +358,7 @@ fn requests_that_ask_for_more_than_a_key_are_refused() {
 }
 
 #[test]
-fn requests_that_are_broken_are_refused() {
+fn malformed_oversized_or_forged_csrs_are_rejected() {
     let good = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     assert_eq!(refusal(&[]), RequestError::Malformed);
     assert_eq!(refusal(&good[..good.len() - 1]), RequestError::Malformed);
@@ -371,7 +371,7 @@ fn requests_that_are_broken_are_refused() {
 }
 
 #[test]
-fn only_modern_elliptic_curves_are_signed() {
+fn csr_key_may_be_p384_or_ed25519_but_not_rsa_or_p521() {
     for refused in [&PKCS_RSA_SHA256, &PKCS_ECDSA_P521_SHA512] {
         let key = KeyPair::generate_for(refused).expect("generated");
         assert_eq!(refusal(&request(&key, |_| {})), RequestError::KeyType);
@@ -395,7 +395,7 @@ fn a_subject_in_a_request_is_not_copied() {
 }
 
 #[test]
-fn a_request_names_its_key_by_digest() {
+fn csr_key_digest_matches_the_keys_digest() {
     let key = PrivateKey::generate().expect("generated");
     assert_eq!(csr_key_digest(&key.csr().expect("requested")).expect("well-formed"), key.digest());
     assert!(csr_key_digest(b"nonsense").is_err());

@@ -73,7 +73,7 @@ fn verdict(error: Option<&rustls::Error>) -> VerifyError {
 }
 
 #[test]
-fn two_members_of_a_federation_know_each_other() {
+fn mutual_tls_handshake_authenticates_both_members() {
     let federation = TestFederation::found();
     let east = federation.live(EAST);
     let west = federation.live(WEST);
@@ -109,7 +109,7 @@ fn a_peer_of_another_root_is_refused_by_either_side() {
 }
 
 #[test]
-fn a_member_that_was_not_called_is_refused() {
+fn server_with_an_unexpected_identity_is_rejected() {
     let federation = TestFederation::found();
     let east = federation.live(EAST);
     let west = federation.live(WEST);
@@ -180,7 +180,7 @@ fn a_client_that_knows_only_the_previous_root_can_request_it() {
 }
 
 #[test]
-fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
+fn handshake_fails_without_credentials_or_roots() {
     let federation = TestFederation::found();
     let east = federation.live(EAST);
     let empty = LiveIdentity::new();
@@ -193,7 +193,7 @@ fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
 }
 
 #[test]
-fn credentials_and_roots_are_swapped_under_living_configurations() {
+fn existing_tls_configs_pick_up_new_credentials_and_roots() {
     let old = TestFederation::found();
     let new = TestFederation::found();
     let east = old.live(EAST);
@@ -236,7 +236,7 @@ fn sessions_are_not_resumed() {
 }
 
 #[test]
-fn credentials_that_do_not_fit_leave_the_old_ones_in_place() {
+fn invalid_credentials_are_rejected_and_the_old_ones_kept() {
     let federation = TestFederation::found();
     let east = federation.live(EAST);
     let other = PrivateKey::generate().expect("generated");
@@ -255,7 +255,7 @@ fn credentials_that_do_not_fit_leave_the_old_ones_in_place() {
 // ---- First contact ----
 
 #[test]
-fn a_newcomer_recognises_the_root_of_its_token() {
+fn pinned_client_verifies_the_root_digest_and_server_identity() {
     let federation = TestFederation::found();
     let west = federation.live(WEST);
     let server = west.server_config(ClientAuth::Optional, H2);
@@ -272,7 +272,7 @@ fn a_newcomer_recognises_the_root_of_its_token() {
 }
 
 #[test]
-fn first_contact_with_another_federation_of_the_same_root_is_refused() {
+fn pinned_client_rejects_another_federation_under_the_same_root() {
     let federation = TestFederation::found();
     let server = federation.live(WEST).server_config(ClientAuth::Optional, H2);
     let elsewhere = "other.mesh".parse().expect("valid");
@@ -296,7 +296,7 @@ fn only_a_root_can_be_pinned() {
 }
 
 #[test]
-fn first_contact_shows_credentials_when_there_are_some() {
+fn pinned_client_presents_its_certificate_if_it_has_one() {
     let federation = TestFederation::found();
     let east = federation.live(EAST);
     let west = federation.live(WEST);
@@ -306,7 +306,7 @@ fn first_contact_shows_credentials_when_there_are_some() {
 }
 
 #[test]
-fn the_verdict_is_found_through_layers_of_wrapping() {
+fn verify_error_is_found_inside_wrapped_errors() {
     #[derive(Debug, thiserror::Error)]
     #[error("transport")]
     struct Transport(#[source] io::Error);
@@ -324,7 +324,7 @@ fn renew(live: &LiveIdentity, federation: &TestFederation, identity: &str) {
 }
 
 #[test]
-fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() {
+fn exported_svid_has_the_current_certificate_and_its_private_key() {
     assert!(LiveIdentity::new().export_svid().is_none(), "nothing to export yet");
     let federation = TestFederation::found();
     let live = federation.live(EAST);

@@ -77,7 +77,7 @@ fn more_contacts_than_allowed_are_malformed() {
 }
 
 #[test]
-fn debug_keeps_the_secret() {
+fn debug_output_redacts_the_secret() {
     let token = sample();
     let shown = format!("{token:?}");
     assert!(shown.contains("us-west"));
@@ -105,13 +105,13 @@ fn token_with_swapped_version_byte_is_rejected_as_damaged() {
 
 proptest! {
     #[test]
-    fn any_text_is_answered(text in "\\PC{0,200}") {
+    fn parsing_arbitrary_text_does_not_panic(text in "\\PC{0,200}") {
         let _ = text.parse::<BearerToken>();
         let _ = format!("{PREFIX}{text}").parse::<BearerToken>();
     }
 
     #[test]
-    fn any_fields_are_answered(fields in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn parsing_arbitrary_payload_does_not_panic(fields in proptest::collection::vec(any::<u8>(), 0..400)) {
         let _ = with_payload(VERSION, &fields).parse::<BearerToken>();
     }
 

@@ -98,7 +98,7 @@ impl Forger {
 }
 
 #[test]
-fn the_forger_makes_good_certificates_too() {
+fn unmodified_certificate_from_the_forger_verifies() {
     let forger = Forger::new();
     assert_eq!(*forger.verdict(&leaf(&[REVIEWS], forger.now)).expect("genuine").id(), id(REVIEWS));
 }

@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_gateway_of_a_cluster_that_is_not_down_speaks_for_it() {
+    fn oldest_live_gateway_of_a_cluster_is_its_export_writer() {
         let registry = registry();
         let seen = |reach| PeerTable::unit(1, PeerHealth { reach, ..PeerHealth::default() });
         assert!(is_speaker(1, &registry, &PeerTable::new()) && is_speaker(2, &registry, &seen(Reach::Up)));

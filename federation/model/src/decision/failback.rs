@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_held_back_than_can_be_carried_meanwhile() {
+    fn failback_is_delayed_only_for_traffic_that_the_farther_level_can_carry() {
         let mut gone = plan(GONE);
         let shares = limit_failback(&mut gone, &FailbackShares::default(), Duration::ZERO, &Warmup::default());
         let mut weak = plan(WELL);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_is_settled_stays() {
+    fn shares_ramp_only_after_a_level_recovers() {
         let mut settled = plan(WELL);
         let shares = limit_failback(&mut settled, &FailbackShares::default(), Duration::ZERO, &Warmup::default());
         assert!(!shares.are_moving());

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn all_together_let_the_limit_through() {
+    fn data_planes_together_admit_the_global_limit() {
         let quota = Quota { requests: 100, period: 1_000 };
         let passed = run(quota, 20, |_, _| 200, 3);
         assert!(passed[2..].iter().all(|passed| (99..=101).contains(passed)), "{passed:?}");
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_part_is_at_most_the_whole() {
+    fn oversized_quota_share_does_not_overflow() {
         for period in [1_000, 60_000] {
             let mut count = Count::new(Quota { requests: u32::MAX, period }, u64::MAX, 0);
             count.set_share(QuotaShare { share: u64::MAX, index: 0, elsewhere: u64::MAX });

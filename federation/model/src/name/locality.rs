@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearness_needs_a_known_zone() {
+    fn same_zone_proximity_requires_a_known_zone() {
         let at = |text: &str| text.parse::<Locality>().expect("valid");
         assert_eq!(at("r/a").proximity(&at("r/a")), Proximity::SameZone);
         assert_eq!(at("r/a").proximity(&at("r/b")), Proximity::SameRegion);

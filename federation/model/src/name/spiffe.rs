@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn look_alikes_are_refused() {
+    fn non_canonical_spiffe_ids_are_rejected() {
         for id in [
             "spiffe://US-EAST.acme.mesh/ns/shop/sa/reviews",
             "SPIFFE://us-east.acme.mesh/ns/shop/sa/reviews",
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signing_uri_has_no_path() {
+    fn trust_domain_uri_must_have_no_path() {
         assert!(parse_trust_domain_uri("spiffe://us-east.acme.mesh").is_ok());
         assert!(parse_trust_domain_uri("spiffe://us-east.acme.mesh/").is_err());
         assert!(parse_trust_domain_uri("spiffe://us-east.acme.mesh/ns/a/sa/b").is_err());

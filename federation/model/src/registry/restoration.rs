@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_with_its_keys_keeps_its_place_and_alone_keeps_the_root() {
+    fn restoring_gateway_keeps_its_node_id_and_becomes_the_only_keeper() {
         let mut before = copy();
         let open = mint(&mut before, 2, fixture::join("eu-central"));
         let workload = "shop/reviews".parse().expect("valid");
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_with_new_keys_replaces_the_one_of_its_name() {
+    fn restoring_gateway_with_new_keys_replaces_the_node_of_the_same_name() {
         let Command::Issue { certificates, .. } = fixture::issue(2, 9, ROOT) else { unreachable!("it issues") };
         let introduction = Box::new(fixture::introduction("us-west", "gw-1", "r2", 9));
         let (after, id) = restore(copy(), Survivor::Anew { introduction, certificates }).expect("restored");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_restored_without_a_federation_or_on_a_stranger() {
+    fn restore_is_refused_for_an_unfounded_registry_or_an_unknown_node() {
         let refused = restore(Registry::default(), Survivor::Known(1));
         assert!(matches!(refused, Err(Refusal::NotFounded)), "{refused:?}");
         let refused = restore(copy(), Survivor::Known(7));

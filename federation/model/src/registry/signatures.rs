@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_accepted_once_and_in_any_order() {
+    fn replay_window_accepts_each_number_once_in_any_order() {
         let mut accepted = ReplayWindow::default();
         let mut take = |number| accepted.with_number(number).map(|next| accepted = next).is_some();
         for (number, is_accepted) in [

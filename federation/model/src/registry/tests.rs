@@ -172,7 +172,7 @@ impl Federated {
 }
 
 #[test]
-fn nothing_goes_before_the_founding() {
+fn commands_are_refused_before_the_federation_is_founded() {
     let mut registry = Registry::default();
     let early = [
         mint(1, join("us-west")),
@@ -238,7 +238,7 @@ fn repeated_token_redemption_with_same_key_returns_same_node_id() {
 }
 
 #[test]
-fn other_clusters_are_invited_by_administrators_alone() {
+fn only_administrators_can_invite_other_clusters() {
     let mut fed = Federated::of_two();
     let refusal = || Refusal::NotAdministrator { origin: cluster("us-west") };
     for invited in ["eu-central", "us-east"] {
@@ -258,7 +258,7 @@ fn other_clusters_are_invited_by_administrators_alone() {
 }
 
 #[test]
-fn a_gateway_is_where_other_machines_reach_it() {
+fn unroutable_gateway_addresses_are_refused() {
     let mut fed = Federated::of_two();
     let moved = |address: &str| Command::UpdateNode {
         node: 2,
@@ -325,7 +325,7 @@ fn a_cluster_moves_only_its_own_gateways() {
 }
 
 #[test]
-fn an_export_keeps_its_age_until_it_is_withdrawn() {
+fn export_keeps_its_creation_time_until_it_is_withdrawn() {
     let mut fed = Federated::new();
     let since = |fed: &Federated| offer(fed, "shop/reviews").since;
     fed.now = 100;
@@ -385,7 +385,7 @@ fn a_cluster_at_its_limit_of_exports_still_changes_and_withdraws_them() {
 
 /// A gateway that replaces one of the same name does not count against the limit.
 #[test]
-fn a_full_federation_still_takes_a_gateway_back() {
+fn replacement_gateway_is_admitted_at_the_gateway_limit() {
     let mut fed = Federated::new();
     for id in 2..=NODES_MAX as NodeId {
         let node =
@@ -417,7 +417,7 @@ fn a_gateway_is_a_member_once_it_is_certified() {
 }
 
 #[test]
-fn a_renewal_asks_for_new_keys_and_the_old_ones_stay_known() {
+fn renewal_records_new_keys_and_keeps_the_old_ones_on_record() {
     let mut fed = Federated::of_two();
     let renew = |node, key| Command::RequestCertificates { node, requests: requests(key) };
     fed.refuses("us-east", renew(2, 9), Refusal::NotOwner { origin: cluster("us-east") });
@@ -444,7 +444,7 @@ fn a_renewal_asks_for_new_keys_and_the_old_ones_stay_known() {
 }
 
 #[test]
-fn a_replaced_gateways_keys_are_denied_unless_it_came_back_with_them() {
+fn replaced_gateways_keys_are_denied_unless_it_rejoins_with_them() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", mint(2, join("us-west")));
     assert_eq!(fed.apply("us-west", redeem(2, introduction("us-west", 2))), Ok(Outcome::Admitted { node: 3 }));

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_reused_oldest_first_and_only_when_all_are_taken() {
+    fn retired_vips_are_reused_oldest_first_and_only_when_the_range_is_full() {
         let mut table = VipTable::default();
         for number in 1..=VIP_COUNT_MAX {
             table.assign(&service(number));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_number_that_was_released_is_given_first() {
+    fn lowest_released_vip_is_assigned_first() {
         let mut table = VipTable::default();
         (1..=5).for_each(|number| table.assign(&service(number)));
         for number in [4, 2] {

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_texts_by_the_names_that_lead_to_them() {
+    fn claims_are_looked_up_by_path_as_strings() {
         let token = token(
             r#"{"iss": "https://idp.example", "sub": "ann", "aud": ["a", "b"], "admin": true, "level": 3, "none": null,
                 "org": {"team": {"name": "shop"}, "roles": ["x", ["y"], {"z": 1}]}}"#,
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_principal_has_both_parts() {
+    fn principal_requires_one_issuer_and_a_non_empty_subject() {
         for text in
             [r#"{"iss": "a"}"#, r#"{"sub": "a"}"#, r#"{"iss": "a", "sub": ""}"#, r#"{"iss": ["a", "b"], "sub": "c"}"#]
         {

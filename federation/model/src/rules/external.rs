@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_follow_their_own_namespace_first() {
+    fn external_host_entry_of_the_clients_namespace_takes_precedence() {
         let entry = |target, clients: Option<&str>| {
             let port = ExternalPort { number: 80, target, protocol: AppProtocol::Http, ..ExternalPort::default() };
             let namespaces = |clients: &str| clients.split(' ').map(|name| name.parse().expect("valid")).collect();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_is_refused() {
+    fn unlisted_external_hosts_and_ports_are_refused() {
         let outside = outside(&[
             (&["api.example.com"], &[443]),
             (&["api.example.com"], &[8443]),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_does_not_lead_into_this_machine() {
+    fn loopback_link_local_and_metadata_addresses_are_not_external() {
         for (address, expected) in [
             ("192.0.2.1", true),
             ("10.0.0.1", true),

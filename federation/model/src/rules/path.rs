@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_form_for_each_path() {
+    fn paths_are_normalized_to_one_canonical_form() {
         for (path, expected) in [
             ("/", "/"),
             ("/a/b", "/a/b"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_two_ways_is_refused() {
+    fn malformed_and_ambiguous_paths_are_rejected() {
         for (path, expected) in [
             ("", PathError::NotAbsolute),
             ("a", PathError::NotAbsolute),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_passed_on_as_it_was_written_unless_it_has_dot_segments() {
+    fn path_is_forwarded_unchanged_unless_it_has_dot_segments() {
         for (path, written, canonical, judged) in [
             ("/a//b/%41%2fc", "/a//b/%41%2fc", "/a/b/A%2Fc", "/a//b/A%2Fc"),
             (
@@ -278,7 +278,7 @@ mod tests {
         }
 
         #[test]
-        fn the_canonical_form_is_its_own(path in "/([a.;%/\\\\]|%2[eEfF]|%5c|%41|b){0,24}") {
+        fn canonicalization_is_idempotent(path in "/([a.;%/\\\\]|%2[eEfF]|%5c|%41|b){0,24}") {
             if let Ok(once) = canonical(&path) {
                 prop_assert_eq!(canonical(&once), Ok(once.clone()));
                 prop_assert!(once.starts_with('/') && !once.contains("//"));
@@ -289,7 +289,7 @@ mod tests {
         /// A path cannot escape its directory even in an application that decodes everything, treats backslashes as
         /// slashes and strips path parameters.
         #[test]
-        fn no_reader_leaves_the_directory(rest in "([a.;/\\\\]|%2[eEfF]|%5[cC]|%3[bB]|b){0,24}") {
+        fn canonical_path_cannot_escape_its_directory(rest in "([a.;/\\\\]|%2[eEfF]|%5[cC]|%3[bB]|b){0,24}") {
             let path = format!("/public/{rest}");
             let Ok(once) = canonical(&path) else { return Ok(()) };
             if !once.starts_with("/public/") {

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_read_as_they_are_written() {
+    fn patterns_round_trip_through_parse_and_display() {
         for text in
             ["spiffe://us-east.acme.mesh/ns/shop/sa/reviews", "spiffe://us-east.acme.mesh/ns/shop/*", "*/sa/a", "*"]
         {
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_stand_for_segments() {
+    fn path_template_wildcards_match_whole_segments() {
         for (template, fitting, other) in [
             ("/a/{*}", &["/a/b"][..], &["/a", "/a/", "/a/b/c", "/b/b"][..]),
             ("/a/{*}/c", &["/a/b/c"], &["/a/c", "/a//c", "/a/b/c/d"]),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_never_match_is_refused() {
+    fn patterns_that_can_never_match_are_rejected() {
         for text in [
             "",
             "us-east.acme.mesh/ns/shop/sa/reviews",

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plugin_sees_what_one_of_its_selectors_names() {
+    fn plugin_applies_to_traffic_that_matches_any_selector() {
         let traffic = |sent, received, ports: &[u16]| PluginSelector { sent, received, ports: ports.to_vec() };
         let mut plugin = Plugin {
             module: Module { url: String::new(), digest: None },

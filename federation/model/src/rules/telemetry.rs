@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrowest_object_has_the_last_word() {
+    fn most_specific_telemetry_object_wins() {
         let name = |text: &str| NamespacedName::try_from(text.to_owned()).expect("valid");
         let names = ["istio-system/z", "shop/a", "shop/b", "shop/c"];
         let service = "shop/reviews".parse();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_operators_speak_for_others_unless_they_list_more() {
+    fn only_system_and_listed_namespaces_are_trusted() {
         let listed = TrustedNamespaces::Listed([label("platform")].into());
         for (trusted, namespace, expected) in [
             (&TrustedNamespaces::default(), "isthmus-system", true),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_cannot_take_the_places_of_others() {
+    fn shared_limit_is_divided_fairly_between_namespaces() {
         let shop = label("shop");
         let other = label("other");
         let flood = || (0..100).map(|number| (&other, number, 1));

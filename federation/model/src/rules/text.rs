@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_matches_the_whole_text() {
+    fn regex_must_match_the_whole_text() {
         for (regex, text, expected) in [
             ("/api/v[0-9]+", "/api/v12", true),
             ("/api/v[0-9]+", "/api/v12/x", false),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_repeats_what_was_found() {
+    fn replacement_substitutes_capture_groups() {
         for (finds, text, before, after) in [
             ("^/service/([^/]+)(/.*)$", r"\2/instance/\1", "/service/foo/v1/api", "/v1/api/instance/foo"),
             ("one", "two", "/xxx/one/yyy/one/zzz", "/xxx/two/yyy/two/zzz"),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_or_takes_too_much_memory_is_refused() {
+    fn invalid_or_oversized_regex_is_rejected() {
         for regex in ["a)|(b", "[", r"(a)\1", "((a{100}){100}){100}", "(?x)a # b"] {
             assert!(regex.parse::<Regex>().is_err(), "{regex}");
         }

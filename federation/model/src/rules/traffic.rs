@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn out_of_range_policy_values_are_rejected_with_their_field() {
         let second = Duration::from_secs(1);
         assert_eq!(refused(|_| ()), None);
         assert_eq!(refused(|policy| policy.limits.requests = 0), Some("limits.requests"));

@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_selection_has_a_label_that_says_it() {
+    fn selection_round_trips_through_its_label() {
         let variant = Some(VariantId(42));
         let hostname = "db-0".parse().expect("valid");
         for (selection, label) in [
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn variants_differ_by_names_and_values() {
+    fn variant_id_is_a_stable_hash_of_label_names_and_values() {
         let id = |name: &str, value: &str| VariantId::of(&Labels::from([(name.to_owned(), value.to_owned())]));
         assert_ne!(id("version", "v1"), id("version", "v2"));
         assert_ne!(id("version", "v1"), id("track", "v1"));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn sidecars_differ_by_address_and_port() {
+    fn sidecar_id_is_a_stable_hash_of_address_and_port() {
         let id = |address: &str| SidecarId::of(address.parse().expect("an address"));
         assert_ne!(id("10.0.0.1:15006"), id("10.0.0.2:15006"));
         assert_ne!(id("10.0.0.1:15006"), id("10.0.0.1:15007"));

@@ -186,7 +186,7 @@ fn service_of(view: &View, name: &str) -> Arc<Service> {
 }
 
 #[test]
-fn remotes_come_nearest_first_and_by_name_where_equally_near() {
+fn remotes_are_sorted_by_proximity_and_then_by_name() {
     let mut world = World::new();
     for (name, locality, key) in [
         ("a-far", "eu-1/a", 2),
@@ -219,7 +219,7 @@ fn ports_of_all_exports_are_merged_and_the_oldest_wins_a_conflict() {
 
 /// Per-request checks do not run on a TCP port, so another cluster must not turn a local HTTP port into one.
 #[test]
-fn an_older_offer_does_not_turn_the_own_clusters_http_into_bytes() {
+fn older_remote_tcp_export_does_not_change_a_local_http_port() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", export(&[port(9080, AppProtocol::Tcp, "raw")]));
@@ -231,7 +231,7 @@ fn an_older_offer_does_not_turn_the_own_clusters_http_into_bytes() {
 
 /// Other clusters' exports neither add to nor remove from the ports that local callers reach in the local cluster.
 #[test]
-fn ports_that_only_the_own_cluster_has_stay_and_have_no_global_name() {
+fn local_only_ports_are_kept_but_have_no_global_name() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", export(&[port(80, AppProtocol::Http, "web")]));
@@ -248,7 +248,7 @@ fn ports_that_only_the_own_cluster_has_stay_and_have_no_global_name() {
 }
 
 #[test]
-fn calls_to_a_cluster_ip_leave_the_cluster_only_if_the_service_says_so_and_nobody_is_ready() {
+fn cluster_ip_calls_fail_over_only_if_enabled_and_no_local_instance_is_ready() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", http());
@@ -284,7 +284,7 @@ fn merged_ports_are_bounded() {
 }
 
 #[test]
-fn addresses_come_from_the_own_range_and_lead_back_to_the_service() {
+fn vips_come_from_the_local_range_and_map_back_to_their_service() {
     let mut world = World::new();
     world.export("us-east", "shop/reviews", http());
     world.runs("shop/internal", false, &[endpoint(21)]);
@@ -300,7 +300,7 @@ fn addresses_come_from_the_own_range_and_lead_back_to_the_service() {
 }
 
 #[test]
-fn a_withdrawn_service_is_gone_with_its_address() {
+fn withdrawn_export_and_its_vip_leave_the_view() {
     let mut world = World::new();
     world.export("us-east", "shop/reviews", http());
     world.apply("us-east", Command::WithdrawExport { service: service("shop/reviews") });
@@ -314,7 +314,7 @@ fn a_withdrawn_service_is_gone_with_its_address() {
 }
 
 #[test]
-fn federated_says_that_the_name_exists_and_exported_here_that_others_may_call_here() {
+fn federated_flag_follows_the_registry_and_exported_here_the_local_catalog() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/theirs", http());
@@ -363,7 +363,7 @@ fn a_service_missing_from_a_health_report_has_no_capacity() {
 }
 
 #[test]
-fn gateways_carry_their_reach_and_members_are_known() {
+fn view_has_gateway_reachability_and_cluster_membership() {
     let mut world = World::new();
     let first = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     let second = world.join(introduction("us-west", "gw-2", "us-west-2", 3));
@@ -384,7 +384,7 @@ fn gateways_carry_their_reach_and_members_are_known() {
 }
 
 #[test]
-fn probes_say_which_ports_of_an_endpoint_answer() {
+fn probe_results_set_endpoint_health_per_port() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22), endpoint(23)]);
     let unchanged = service_of(&world.build(), "shop/reviews");
@@ -454,7 +454,7 @@ fn dual_stack_pod_is_one_instance_at_the_address_that_passes_probes() {
 }
 
 #[test]
-fn only_named_identities_of_that_cluster_may_answer() {
+fn only_identities_listed_in_the_export_are_accepted_as_servers() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", http());

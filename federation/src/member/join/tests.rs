@@ -34,7 +34,7 @@ async fn refusal(token: &BearerToken) -> String {
 }
 
 #[tokio::test]
-async fn a_contact_that_hangs_up_is_not_said_to_be_out_of_reach_only() {
+async fn contact_that_closes_the_connection_gets_a_wrong_federation_hint() {
     let contact = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let token = token("us-west", contact.local_addr().expect("bound"));
     // A gateway of another federation: it closes on a name that is not its own.
@@ -51,7 +51,7 @@ async fn a_contact_that_hangs_up_is_not_said_to_be_out_of_reach_only() {
 }
 
 #[tokio::test]
-async fn a_token_for_another_cluster_may_be_a_workload_token() {
+async fn wrong_cluster_error_mentions_workload_tokens() {
     let message = refusal(&token("us-east", ([127, 0, 0, 1], 1).into())).await;
     assert!(message.contains("check `cluster`. A gateway cannot join with a workload token"), "{message}");
 }

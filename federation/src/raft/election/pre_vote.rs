@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn while_voters_change_most_of_both_councils_have_to_be_willing() {
+    fn joint_consensus_needs_a_majority_of_both_configurations() {
         let configs = |ids: &[&[NodeId]]| ids.iter().map(|ids| ids.iter().copied().collect()).collect::<Vec<_>>();
         let willing = BTreeSet::from([1, 2]);
         assert!(is_quorum(&willing, &configs(&[&[1, 2, 3]])));

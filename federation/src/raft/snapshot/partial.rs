@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_starts_anew_after_every_piece_still_gets_to_the_end() {
+    fn transfer_completes_even_if_the_sender_restarts_after_every_chunk() {
         let snapshot = bytes(5 * PIECE_LEN, 0);
         let mut receiving = Receiving::default();
         let head = head(&bytes(5 * PIECE_LEN, 0));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_and_repetitions_change_nothing() {
+    fn out_of_order_and_duplicate_chunks_are_ignored() {
         let snapshot = bytes(100, 0);
         let mut receiving = Receiving::default();
         let head = head(&snapshot);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_the_snapshots_are_dropped_and_it_starts_over() {
+    fn digest_mismatch_discards_the_snapshot_and_restarts_the_transfer() {
         let snapshot = bytes(100, 0);
         let mut receiving = Receiving::default();
         let head = head(&snapshot);

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_part_is_dropped_once_nothing_has_come_for_long() {
+    async fn partial_snapshot_is_dropped_after_an_idle_timeout() {
         let state = Arc::<Mutex<ReceiverState>>::default();
         let bytes = [7; 100];
         let head = Head { vote: Vote::new(1, 1), meta: SnapshotMeta::default(), len: 100, sha256: sha256(&bytes) };

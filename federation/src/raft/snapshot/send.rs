@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_asks_first_and_then_goes_piece_by_piece_to_the_end() {
+    fn transfer_queries_the_offset_and_then_sends_chunks_in_order() {
         let len = 2 * PIECE_LEN as u64 + 7;
         let mut transfer = Transfer::new(len);
         assert!(transfer.next_range().is_empty());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_follow_each_other_at_the_rate_and_a_pause_saves_nothing_up() {
+    fn chunks_are_paced_at_the_rate_without_a_burst_after_a_pause() {
         let start = Instant::now();
         let after = |millis| start + Duration::from_millis(millis);
         let mut pace = ChunkPacer { rate: rate(1_000), free_at: None };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_rate_and_the_longest_piece_do_not_overflow() {
+    fn pacer_does_not_overflow_at_extreme_rates_and_chunk_sizes() {
         let now = Instant::now();
         let mut pace = ChunkPacer { rate: rate(1), free_at: None };
         pace.reserve(1 << 30, now);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_transfers_together_keep_to_the_rate() {
+    async fn concurrent_transfers_share_one_rate_limit() {
         let sending = TransferLimits::new(rate(1_000));
         let started = Instant::now();
         let transfers = (0..3).map(|_| {

@@ -31,7 +31,7 @@ fn the_raft_librarys_own_suite_passes() {
 }
 
 #[test]
-fn the_registrys_file_is_its_owners_alone() {
+fn registry_file_has_mode_0600() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("registry.redb");
     let mode = || fs::metadata(&path).expect("there").permissions().mode() & 0o777;
@@ -136,7 +136,7 @@ fn a_file_in_use_is_refused() {
 }
 
 #[test]
-fn a_crash_while_the_file_is_made_is_forgotten_at_the_next_start() {
+fn partial_file_from_a_crash_during_creation_is_replaced_at_startup() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("registry.redb");
     // The file that redb leaves when it is killed before it has written its magic number.
@@ -228,7 +228,7 @@ async fn a_snapshot_that_was_built_while_a_later_one_was_installed_does_not_repl
 }
 
 #[tokio::test]
-async fn replicas_build_snapshots_of_the_same_states() {
+async fn snapshot_digest_does_not_depend_on_entry_batching() {
     let mut digests = Vec::new();
     // The snapshot must not depend on how entries are batched.
     for batch in [1, 2, 8] {
@@ -248,7 +248,7 @@ async fn replicas_build_snapshots_of_the_same_states() {
 }
 
 #[tokio::test]
-async fn a_log_that_grows_takes_the_disk_and_not_memory() {
+async fn cache_memory_stays_bounded_as_the_log_grows() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (log, _machine) = open(&dir.path().join("registry.redb"), &Disk::Real).expect("opens");
     let file = log.file();

@@ -358,7 +358,7 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
 
 proptest! {
     #[test]
-    fn a_stream_of_differences_rebuilds_each_view(steps in vec((full(), asked()), 1..6)) {
+    fn applying_deltas_reproduces_each_view(steps in vec((full(), asked()), 1..6)) {
         let mut gateway_has = start();
         let mut sidecar_has = start();
         let mut known = Asked::default();
@@ -382,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_apply_panic(bytes in vec(any::<u8>(), 0..200)) {
+    fn applying_arbitrary_bytes_does_not_panic(bytes in vec(any::<u8>(), 0..200)) {
         if let Ok(update) = control::Update::decode(&*bytes) {
             drop(apply(&start(), update));
         }

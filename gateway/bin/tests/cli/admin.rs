@@ -66,7 +66,7 @@ impl TestServer {
 }
 
 #[tokio::test]
-async fn the_socket_is_the_owners_alone_and_one_gateways_alone() {
+async fn admin_socket_has_mode_0600_and_cannot_be_bound_twice() {
     let served = TestServer::start().await;
     let mode = std::fs::metadata(served.config.admin_socket()).expect("there").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -78,7 +78,7 @@ async fn the_socket_is_the_owners_alone_and_one_gateways_alone() {
 }
 
 #[tokio::test]
-async fn tables_read_well() {
+async fn status_and_list_commands_print_the_expected_tables() {
     let served = TestServer::start().await;
     let status = served.run("status").await;
     let expected = format!(
@@ -133,7 +133,7 @@ other-region  30.0%  us-west/gw-1  127.0.0.1:25443    3/4    up         spiffe:/
 }
 
 #[tokio::test]
-async fn changes_go_over_the_socket_and_not_over_the_port() {
+async fn writes_are_accepted_on_the_socket_and_refused_on_the_port() {
     let served = TestServer::start().await;
     let request = json!({ "grant": { "join": { "cluster": "eu-central" } }, "ttl_seconds": 600 });
     let created = served.socket().post("/v1/tokens", &request).await.expect("created");

@@ -125,7 +125,7 @@ fn every_command_has_help_with_examples() {
 }
 
 #[test]
-fn shells_and_man_know_every_command() {
+fn completions_are_generated_and_every_command_has_a_man_page() {
     for (shell, begins) in [("bash", "_isthmus()"), ("zsh", "#compdef isthmus"), ("fish", "# Print an optspec")] {
         let text = stdout(&isthmus(&format!("completion {shell}")));
         assert!(text.starts_with(begins) && text.contains("explain"), "{shell}: {text}");
@@ -166,7 +166,7 @@ fn wrong_usage_exits_with_2() {
 }
 
 #[test]
-fn a_damaged_token_is_not_repeated() {
+fn error_message_does_not_echo_a_damaged_token() {
     let secret = "QAaWYMGTTPaBxyz-_damaged";
     for arguments in [
         format!("gateway --config g.yaml --join isthmus1.{secret}"),
@@ -207,7 +207,7 @@ fn the_admin_address_can_come_from_the_environment() {
 }
 
 #[test]
-fn a_bad_configuration_is_told_line_by_line() {
+fn config_errors_are_reported_with_their_line_numbers() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("gateway.yaml");
     std::fs::write(
@@ -234,7 +234,7 @@ fn a_bad_configuration_is_told_line_by_line() {
 }
 
 #[test]
-fn a_reader_that_went_away_is_no_error_to_tell() {
+fn broken_pipe_exits_with_141_and_prints_no_error() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/gateway.yaml");
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
@@ -244,7 +244,7 @@ fn a_reader_that_went_away_is_no_error_to_tell() {
 }
 
 #[test]
-fn the_documented_configuration_is_good_and_prints_as_a_good_one() {
+fn example_config_passes_check_and_round_trips_through_show() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/gateway.yaml");
     let checked = isthmus(&format!("config check {}", example.display()));
     assert_eq!((checked.status.code(), stdout(&checked).as_str()), (Some(0), "ok\n"), "{}", stderr(&checked));

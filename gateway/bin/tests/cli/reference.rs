@@ -28,7 +28,7 @@ fn own_help(command: &str) -> String {
 }
 
 #[test]
-fn the_reference_is_the_help_of_every_command() {
+fn command_reference_matches_the_help_output() {
     let mut page = format!("{INTRODUCTION}\n```text\n{}\n```\n", own_help(""));
     for command in commands() {
         let level = if command.contains(' ') { "###" } else { "##" };

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_is_over_when_only_its_root_is_left_and_given_up_when_that_is_gone() {
+    fn rotation_is_done_when_its_root_remains_and_aborted_when_it_is_gone() {
         let mut ca = standing((true, "up"));
         ca.rotation = None;
         let root = Digest([0x22; 32]);

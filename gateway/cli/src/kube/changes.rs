@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn long_differences_are_cut() {
+    fn long_diffs_are_truncated() {
         let many: Map<String, Value> = (0..30).map(|at| (format!("k{at}"), "ü".repeat(100).into())).collect();
         let lines = describe(&json!({}), &Value::Object(many));
         assert_eq!((lines.len(), lines[LINES_MAX].as_str()), (LINES_MAX + 1, "and 10 more"));

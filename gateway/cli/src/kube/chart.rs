@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn unsupported_template_syntax_is_rejected() {
         for template in [
             "{{ .Values.a }}",
             "{{ .Values.missing | toJson }}",

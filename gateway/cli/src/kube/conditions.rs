@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_conditions_that_are_ours_and_bad_are_reported() {
+    fn only_failing_conditions_of_this_controller_are_reported() {
         let condition =
             |kind: &str, status: &str| json!({ "type": kind, "status": status, "reason": "R", "message": "M" });
         let reported = |status: Value| troubles(&json!({ "status": status }));

@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_where_most_nodes_are() {
+    fn locality_defaults_to_the_region_of_most_nodes() {
         let place = |nodes: &[(&str, &str)]| {
             usual_place(nodes.iter().map(|(region, zone)| ((*region).to_owned(), Some((*zone).to_owned()))))
         };

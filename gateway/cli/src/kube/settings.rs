@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_setting_stays_until_it_is_given_again() {
+    fn previous_override_persists_until_it_is_reassigned() {
         let former = settings(&["replicas=3", "eastWest.type=NodePort", "image=other"]).to_json();
         let mut next = ValueOverrides::load(&[]).expect("nothing");
         next.assign("eastWest.type=null").expect("an assignment");

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_entries_of_other_controllers_stay() {
+    fn withdrawing_status_preserves_entries_of_other_controllers() {
         let own = json!({ "controllerName": CONTROLLER });
         let other = json!({ "controllerName": "istio.io/gateway" });
         let route = json!({ "status": { "parents": [own, other] } });

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_a_few_lines() {
+    fn create_writes_a_short_form_service_from_its_flags() {
         let expected = "service: default/reviews\nport: 9080\ninstances: [\"10.0.0.5\"]\nhealth: \"/healthz\"\n";
         assert_eq!(written("reviews --port 9080 --health /healthz").as_deref(), Ok(expected));
         let expected = "service: shop/db\nports: {tcp: 5432, http: 80}\ninstances: [\"10.0.7.1\",\"fd00::1\"]\nsidecar: true\nexport: false\n";

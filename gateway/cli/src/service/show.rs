@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_can_be_named_in_three_ways() {
+    fn service_argument_accepts_short_qualified_and_dns_names() {
         let path = |service: &str, namespace: &str| {
             Args { service: service.to_owned(), port: Some(9080) }.path(&Namespace(namespace.parse().ok())).ok()
         };

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_without_a_flag_is_kept() {
+    fn update_keeps_fields_that_have_no_flag() {
         for own in [
             "# Only the shop.\nexport_to:\n- us-west\npriority: 1 # active\n",
             "export_to:\n",

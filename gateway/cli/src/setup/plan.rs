@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_in_no_file_that_others_could_open() {
+    fn secret_is_written_to_a_new_file_with_restricted_permissions() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("join.token");
         fs::write(&path, "old").expect("written");

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolv_conf_gets_the_gateways_first_and_goes_back_byte_for_byte() {
+    fn resolv_conf_edit_lists_gateways_first_and_is_exactly_reversible() {
         let before = "search example.com\nnameserver 10.0.0.2\nnameserver 10.0.0.3";
         let gateways = [[10, 0, 0, 5].into(), [10, 0, 0, 6].into()];
         let wired = with_gateways(before, &gateways);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn resolved_is_asked_for_one_domain() {
+    fn systemd_resolved_routes_only_the_clusterset_domain_to_gateways() {
         let gateways = [([10, 0, 0, 5], 53).into()];
         for (has_delegates, expected) in
             [(true, "\nDomains=clusterset.local\n"), (false, "\nDomains=~clusterset.local\n")]

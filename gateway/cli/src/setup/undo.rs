@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_setup_wrote_is_removed() {
+    fn undo_removes_only_files_written_by_setup() {
         let root = tempfile::tempdir().expect("a directory");
         let directory = root.path().join("isthmus");
         let units = root.path().join("units");

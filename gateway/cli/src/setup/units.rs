@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_runs_no_program_that_others_can_replace() {
+    fn program_in_a_directory_writable_by_others_is_detected() {
         let directory = tempfile::tempdir().expect("a directory");
         let program = directory.path().join("isthmus");
         std::fs::write(&program, "").expect("written");

@@ -129,7 +129,7 @@ mod tests {
 ";
 
     #[test]
-    fn the_change_can_be_taken_back_exactly() {
+    fn adding_the_zone_is_idempotent_and_exactly_reversible() {
         for before in [USUAL, &USUAL.replace('\n', "\r\n"), USUAL.trim_end(), &format!("{USUAL}\n\n# mine")] {
             let changed = with_zone(before, GATEWAYS).expect("suitable");
             assert!(
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn the_block_listens_where_the_root_zone_does() {
+    fn zone_block_uses_the_port_of_the_root_zone() {
         for (root, block) in [(". {\n}\n", "clusterset.local {"), ("dns://.:1053 {\n}", "clusterset.local:1053 {")] {
             assert!(with_zone(root, GATEWAYS).expect("suitable").contains(block), "{root}");
         }
     }
 
     #[test]
-    fn the_block_has_the_addresses_of_a_cache_on_the_nodes() {
+    fn zone_block_uses_the_bind_addresses_of_a_node_local_cache() {
         let cache = "cluster.local:53 {
     errors
     bind 169.254.25.10
@@ -177,7 +177,7 @@ example.org {
     }
 
     #[test]
-    fn files_that_others_wrote_for_the_zone_are_left_alone() {
+    fn corefile_with_a_foreign_zone_block_or_without_root_zone_is_refused() {
         for taken in ["clusterset.local:53 {\n  forward . 10.1.1.1\n}", "a.org, ClusterSet.local. {\n}"] {
             assert_eq!(with_zone(&format!("{USUAL}{taken}"), GATEWAYS), Err(CorefileError::ZoneIsTaken), "{taken}");
         }
@@ -195,7 +195,7 @@ example.org {
     }
 
     #[test]
-    fn no_text_makes_it_fail() {
+    fn zone_edit_is_reversible_for_arbitrary_text() {
         bolero::check!().with_type::<String>().for_each(|text| {
             if let Ok(changed) = with_zone(text, GATEWAYS) {
                 assert_eq!(without_zone(&changed), without_zone(text));

@@ -62,7 +62,7 @@ mod tests {
     const GATEWAYS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
     #[test]
-    fn the_change_can_be_taken_back_exactly() {
+    fn adding_the_stub_domain_is_idempotent_and_exactly_reversible() {
         for before in
             ["{}", "{ }", r#"{"acme.corp":["10.1.1.1"]}"#, "{\n  \"acme.corp\": [\"10.1.1.1\", \"10.1.1.2\"]\n}\n"]
         {

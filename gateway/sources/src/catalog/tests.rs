@@ -61,7 +61,7 @@ endpoints: [{endpoints}]
 const HTTP: &str = "{name: http, port: 8080}";
 
 #[test]
-fn a_few_lines_are_a_service() {
+fn short_form_manifest_defines_a_service() {
     let text = "service: shop/reviews\nport: 9080\ninstances: [10.0.7.21, 'fd00::7']\nhealth: {path: /healthz, every: 5s}\nsidecar: true\n";
     let (catalog, mismatches) = build_text(text);
     let reviews = reviews(&catalog);
@@ -127,7 +127,7 @@ fn a_name_in_another_namespace_is_another_service() {
 }
 
 #[test]
-fn ports_meet_by_name_and_unnamed_ones_meet_each_other() {
+fn slice_ports_match_service_ports_by_name_or_if_both_are_unnamed() {
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: reviews, namespace: shop}\nspec: {ports: [{port: 80}]}\n";
     for (ports, expected) in
@@ -164,7 +164,7 @@ fn legacy_endpoints_count_where_there_is_no_slice() {
 }
 
 #[test]
-fn a_dual_stack_pod_is_known_as_one() {
+fn dual_stack_addresses_of_one_pod_are_linked() {
     let pod = "targetRef: {kind: Pod, name: reviews-1}";
     let four = slice("a", "", HTTP, &format!("{{addresses: [10.0.0.1], {pod}}}"));
     let six = slice("b", "", HTTP, &format!("{{addresses: ['fd00::1'], {pod}}}")).replace("IPv4", "IPv6");
@@ -222,7 +222,7 @@ spec:
 }
 
 #[test]
-fn a_route_for_a_service_is_in_the_catalog_as_far_as_there_is_room() {
+fn route_over_the_per_service_size_limit_is_reported_and_unused() {
     let text = format!("{SERVICE}{}{}{}", route("a", 512), route("b", 512), route("c", 64));
     let (catalog, mismatches) = build_text(&text);
     let names: Vec<&str> = catalog.routes.keys().map(|name| name.name.name.as_str()).collect();
@@ -273,7 +273,7 @@ fn selected(text: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn a_policy_is_about_the_pods_with_its_labels() {
+fn policy_applies_to_the_workloads_that_match_its_selector() {
     let policy = |name, spec: &str| security("AuthorizationPolicy", name, spec);
     for (policy, expected, reported) in [
         (policy("shop/a", ""), "Namespace", None),
@@ -312,7 +312,7 @@ fn the_narrowest_peer_authentication_applies() {
 }
 
 #[test]
-fn policies_hold_under_the_longest_names() {
+fn policies_with_maximum_length_names_stay_distinct() {
     let first = format!("{}1", "a".repeat(252));
     let second = format!("{}2", "a".repeat(252));
     let deny = |name: &str| security("AuthorizationPolicy", &format!("shop/{name}"), "action: DENY, rules: [{}]");
@@ -324,7 +324,7 @@ fn policies_hold_under_the_longest_names() {
 }
 
 #[test]
-fn a_backend_in_another_namespace_needs_its_permission() {
+fn cross_namespace_backend_needs_a_reference_grant() {
     let route = "---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -416,7 +416,7 @@ fn only_one_kind_of_routes_applies_to_a_port_or_a_host() {
 }
 
 #[test]
-fn only_clients_of_a_service_reach_it_without_its_permission() {
+fn only_consumer_routes_may_use_a_foreign_backend_without_a_reference_grant() {
     let service =
         |namespace: &str, name: &str| format!("{{group: '', kind: Service, name: {name}, namespace: {namespace}}}");
     let ledger = service("books", "ledger");

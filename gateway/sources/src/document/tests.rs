@@ -25,7 +25,7 @@ fn problem(reading: &ParsedFile) -> (u32, &str) {
 }
 
 #[test]
-fn documents_are_cut_at_their_markers_and_keep_their_lines() {
+fn documents_are_split_at_yaml_markers_and_keep_line_numbers() {
     let text = "# head\n%YAML 1.2\n---\na: 1\n...\nb: 2\n--- {c: 3}\n---x: 4\n--- # none\n";
     let chunks: Vec<(u32, &str)> =
         split_documents(text).iter().filter(|c| !c.is_blank()).map(|c| (c.first_line(), c.text)).collect();
@@ -33,7 +33,7 @@ fn documents_are_cut_at_their_markers_and_keep_their_lines() {
 }
 
 #[test]
-fn nothing_is_in_an_empty_file() {
+fn empty_file_has_no_objects_and_no_problems() {
     for text in ["", "\n\n", "---\n---\n", "# only\n---\n# comments\n", "null\n", "\u{feff}"] {
         let reading = read_text(text);
         assert!(reading.accepted.is_empty() && reading.problems.list.is_empty(), "{text:?} {reading:?}");
@@ -62,7 +62,7 @@ fn error_in_short_form_service_is_reported_with_its_line() {
 }
 
 #[test]
-fn a_field_without_a_value_is_not_there() {
+fn null_fields_are_treated_as_absent() {
     let text = format!("{}  clusterIP: null\n  selector:\n  unheard-of: ~\n", service("a"));
     let reading = read_text(&text);
     assert_eq!((names(&reading), reading.problems.list.len()), (vec!["a"], 0), "{reading:?}");
@@ -107,7 +107,7 @@ fn yaml_examples_in_docs_parse_without_problems() {
 }
 
 #[test]
-fn a_broken_document_costs_only_itself() {
+fn invalid_document_does_not_affect_others_in_its_file() {
     let text = format!("{}---\nkind: [\n---\n{}", service("a"), service("b"));
     let reading = read_text(&text);
     assert_eq!(names(&reading), ["a", "b"]);
@@ -119,7 +119,7 @@ fn a_broken_document_costs_only_itself() {
 }
 
 #[test]
-fn files_are_read_as_editors_on_any_system_write_them() {
+fn bom_crlf_and_utf16_files_are_read() {
     let text = format!("{}---\n{}", service("a"), service("b").replace("80", "eighty"));
     let utf16 =
         |order: fn(u16) -> [u8; 2]| "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(order).collect();
@@ -154,7 +154,7 @@ fn a_list_from_the_api_server_is_read() {
 }
 
 #[test]
-fn a_kind_that_is_not_known_does_not_hold_other_objects() {
+fn unknown_kind_does_not_mark_the_file_as_broken() {
     let listeners = "---\napiVersion: gateway.networking.k8s.io/v1\nkind: ListenerSet\nmetadata: {name: x}\n";
     let reading = read_text(listeners);
     assert!(!reading.is_broken(), "{reading:?}");
@@ -212,7 +212,7 @@ fn a_misspelt_field_is_named_beside_the_error_that_it_causes() {
 }
 
 #[test]
-fn words_are_found_whole() {
+fn has_word_matches_only_whole_words() {
     assert!(has_word("  - port: 80", "80"));
     assert!(!has_word("  - port: 8080", "80"));
     assert!(has_word("addresses: [\"10.0.0.1\"]", "10.0.0.1"));
@@ -220,7 +220,7 @@ fn words_are_found_whole() {
 }
 
 #[test]
-fn alias_bombs_are_cut_short() {
+fn yaml_alias_bomb_is_rejected() {
     let mut text = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for level in 1..9 {
         let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
@@ -232,7 +232,7 @@ fn alias_bombs_are_cut_short() {
 }
 
 #[test]
-fn anchors_of_honest_manifests_work() {
+fn ordinary_yaml_anchors_are_accepted() {
     let text = service("a")
         .replace("metadata:", "metadata: &m")
         .replace("spec:", "  labels: &l {app: a}\n  annotations: *l\nspec:");
@@ -248,7 +248,7 @@ fn deep_nesting_is_refused() {
 }
 
 #[test]
-fn json_and_lists_are_manifests_too() {
+fn json_list_manifest_is_parsed() {
     let json = r#"{"apiVersion":"v1","kind":"List","items":[
         {"apiVersion":"v1","kind":"Service","metadata":{"name":"a"},"spec":{"ports":[{"port":80}]}},
         {"apiVersion":"v1","kind":"Service","metadata":{"name":"b"},"spec":{"ports":[{"port":0}]}},
@@ -260,7 +260,7 @@ fn json_and_lists_are_manifests_too() {
 }
 
 #[test]
-fn kinds_without_meaning_here_are_silent_and_unknown_ones_are_not() {
+fn irrelevant_kinds_are_ignored_and_unknown_istio_kinds_are_reported() {
     let text = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: a}\n---\napiVersion: networking.istio.io/v1\nkind: Widget\nmetadata: {name: b}\n";
     assert_eq!(read_text(&text.replace("networking.istio.io", "example.com")).problems.list, []);
     let reading = read_text(text);
@@ -283,7 +283,7 @@ fn a_misspelt_kind_keeps_the_last_valid_object() {
 
 /// A truncated `kind: EndpointSlice` must not be read as another kind: the previous slice must stay.
 #[test]
-fn a_file_that_ends_in_the_middle_of_a_kind_is_not_whole() {
+fn file_truncated_within_a_kind_is_reported_as_incomplete() {
     for api_version in ["discovery.k8s.io/v1", "discovery.k8s/v1"] {
         let reading = read_text(&format!("apiVersion: {api_version}\nkind: Endpoint"));
         let (line, reason) = problem(&reading);
@@ -293,7 +293,7 @@ fn a_file_that_ends_in_the_middle_of_a_kind_is_not_whole() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused_with_their_line() {
+fn invalid_utf8_is_rejected_with_its_line() {
     let reading = read("a.yaml", b"apiVersion: v1\nkind: \xff\n", &ReadOptions::default());
     assert_eq!(problem(&reading).0, 2);
     assert!(reading.unreadable);
@@ -310,7 +310,7 @@ fn too_many_documents_and_problems_are_bounded() {
 }
 
 #[test]
-fn a_field_without_a_value_is_none() {
+fn policy_with_null_rules_is_accepted() {
     let text = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: a}\nspec:\n  action: DENY\n  rules:\n";
     let reading = read_text(text);
     assert!(reading.problems.list.is_empty() && reading.accepted.len() == 1, "{reading:?}");

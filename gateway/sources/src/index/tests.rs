@@ -90,7 +90,7 @@ fn removals_from_a_file_apply_after_a_delay_and_additions_at_once() {
 }
 
 #[test]
-fn at_the_start_the_first_file_in_name_order_has_an_object() {
+fn first_file_in_name_order_wins_a_duplicate_at_startup() {
     let mut index = Fixture::default();
     index.settled("g", &[A]);
     index.settled("f", &[B, A]);
@@ -132,7 +132,7 @@ fn an_object_that_moves_to_another_file_is_no_duplicate() {
 }
 
 #[test]
-fn a_broken_file_keeps_its_claim_against_later_files() {
+fn last_valid_object_of_a_broken_file_still_wins_over_a_duplicate() {
     let mut index = Fixture::default();
     index.settled("f", &[A]);
     index.settled("g", &[A]);
@@ -189,7 +189,7 @@ fn decided(index: &FileIndex) -> BTreeMap<ObjectKey, Arc<str>> {
 
 proptest! {
     #[test]
-    fn after_any_edits_the_right_files_objects_are_used_and_all_others_reported(
+    fn incremental_merge_picks_the_right_files_and_reports_all_duplicates(
         edits in prop::collection::vec(
             (select(vec!["f", "g", "h"]), prop::collection::vec(select(vec![A, B, B_INVALID, UNREADABLE]), 0..4), any::<bool>()),
             1..10,

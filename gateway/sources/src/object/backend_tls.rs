@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn authorities_are_the_machines_or_in_config_maps() {
+    fn ca_certificates_come_from_the_system_or_from_config_maps() {
         let system = read(&json!({"hostname": "auth.example.com", "wellKnownCACertificates": "System"}), "Service");
         assert!(system.expect("valid").authorities.is_empty());
         let authority = json!({"group": "", "kind": "ConfigMap", "name": "auth"});
@@ -167,13 +167,13 @@ mod tests {
     }
 
     #[test]
-    fn a_config_map_without_a_certificate_is_no_authority() {
+    fn config_map_without_a_certificate_yields_no_ca() {
         let with = |text| authorities(&json!({"data": {ENTRY: text}})).is_some();
         assert_eq!(["", "none", "-----BEGIN CERTIFICATE-----"].map(with), [false, false, true]);
     }
 
     #[test]
-    fn what_cannot_be_followed_is_named() {
+    fn unsupported_settings_are_rejected_with_a_reason() {
         let system = |name: &Value| json!({"hostname": "a.example", "wellKnownCACertificates": "System", "subjectAltNames": [name]});
         for (validation, kind, reason) in [
             (json!({"hostname": "a.example"}), "Service", "use either"),

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_taken_where_it_is_allowed() {
+    fn loopback_endpoint_is_accepted_with_allow_loopback() {
         let record = convert(
             &slice(&["127.0.11.21"]),
             &ReadOptions { allow_loopback: true, ..ReadOptions::default() },
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateways_own_ports_are_no_endpoints() {
+    fn endpoint_at_the_gateways_own_port_is_rejected() {
         let mut rules = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
         rules.own[0] = Some(([127, 0, 11, 1], 15_000).into());
         let verdict = |address: &str, port: Option<i32>, sidecar: Option<&str>| {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_of_the_api_server_hold() {
+    fn api_server_size_limits_are_enforced() {
         let mut big = slice(&["10.0.0.1"]);
         big.endpoints = vec![big.endpoints[0].clone(); ENDPOINTS_PER_SLICE_MAX + 1];
         assert!(reduced(&big).expect_err("too many").reason.contains("use several slices"));

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_gets_what_the_policy_says() {
+    fn ext_proc_settings_are_converted_and_unsupported_ones_rejected() {
         let backend = json!([{"name": "labels", "port": 9000}]);
         let target = json!([{"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "name": "reviews"}]);
         let record = read(json!({"targetRefs": target, "extProc": [
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_cannot_be_read_closes_its_routes() {
+    fn invalid_policy_fails_closed_unless_fail_open_is_set() {
         let target =
             json!({"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "name": "reviews", "sectionName": "a"});
         let closed = |processor: Value| {

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_is_a_path_a_connection_or_a_mapping() {
+    fn health_check_parses_from_a_path_tcp_or_a_mapping() {
         let ports = [ServicePort { name: None, port: 9080, protocol: AppProtocol::Http }];
         let defaults = HealthCheck { path: None, port: None, every: EVERY, healthy: HEALTHY, unhealthy: UNHEALTHY };
         let with_path = |path: &str| HealthCheck { path: Some(path.to_owned()), ..defaults.clone() };

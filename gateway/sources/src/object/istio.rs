@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_services_by_their_short_or_full_name() {
+    fn short_and_fully_qualified_hosts_resolve_to_services() {
         let own: Label = "shop".parse().expect("valid");
         for (host, expected) in [
             ("reviews", Some("shop/reviews")),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_written_in_two_ways() {
+    fn durations_are_parsed_in_decimal_and_compound_form() {
         for (text, millis) in [("0.5s", 500), ("7s", 7_000), ("1m30s", 90_000), ("250ms", 250), ("1h", 3_600_000)] {
             assert_eq!(duration("timeout", text), Ok(Duration::from_millis(millis)), "{text}");
         }

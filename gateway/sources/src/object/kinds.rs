@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_are_told_apart_by_group_and_version() {
+    fn kinds_are_classified_by_group_and_version() {
         for (api_version, kind, class) in [
             ("v1", "Service", Class::Catalog(ObjectKind::Service)),
             ("discovery.k8s.io/v1", "EndpointSlice", Class::Catalog(ObjectKind::EndpointSlice)),

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrower_scope_decides() {
+    fn narrower_mtls_mode_overrides_the_wider_one() {
         use MtlsModeSpec::{Disable, Permissive, Strict, Unset};
         for (mode, ports, wider, expected) in [
             (Strict, &[][..], Permissive, Some((vec![], vec![]))),

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_selects_clients_and_tells_them_apart() {
+    fn client_selectors_are_converted_to_matches_and_counter_keys() {
         let selectors = json!([
             {"headers": [{"name": "X-Plan", "value": "free"}, {"name": "x-user", "type": "Distinct"}]},
             {"sourceCIDR": {"value": "0.0.0.0/0", "type": "Distinct"}, "methods": [{"value": "POST"}]},
@@ -266,14 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn a_global_limit_counts_for_the_federation() {
+    fn global_limit_is_federation_wide() {
         let rule = json!({"limit": {"requests": 10, "unit": "Second"}});
         let record = read(&json!({"type": "Global", "global": {"rules": [rule]}}), "HTTPRoute").expect("valid");
         assert!(record.limits[0].federated && record.limits[0].name == "shop/limit#g0");
     }
 
     #[test]
-    fn what_cannot_be_followed_is_named() {
+    fn unsupported_settings_are_rejected_with_a_reason() {
         let limit = json!({"requests": 1, "unit": "Second"});
         for (rate_limit, kind, reason) in [
             (json!({"type": "Regional"}), "HTTPRoute", "use Local or Global"),

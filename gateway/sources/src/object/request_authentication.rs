@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_where_the_rule_says_or_where_they_usually_are() {
+    fn token_locations_come_from_the_rule_or_the_defaults() {
         let rule = read(json!({"issuer": "https://idp.example/"})).expect("valid");
         assert_eq!(rule.places, default_places());
         assert_eq!(rule.keys, Keys::At("https://idp.example/.well-known/openid-configuration".to_owned()));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_an_error_that_names_it() {
+    fn invalid_jwt_rule_is_rejected_with_a_reason() {
         for (rule, reason) in [
             (json!({"issuer": "a", "jwksUri": "ftp://idp.example/keys"}), "https://"),
             (json!({"issuer": "testing@secure.example"}), "https://"),

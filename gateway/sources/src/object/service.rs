@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_protocol_comes_from_app_protocol_then_the_name_then_the_bytes() {
+    fn protocol_comes_from_app_protocol_then_port_name_then_detection() {
         use AppProtocol::{Detect, Http, Http2, Tcp};
         for (name, stated, expected) in [
             (None, Some("http"), Http),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_may_be_headless_but_not_external() {
+    fn headless_service_is_accepted_and_external_name_is_rejected() {
         let mut service = Service { spec: Some(Default::default()), ..Service::default() };
         let rules = ReadOptions::default();
         assert!(convert(&service, &rules, &mut Vec::new()).expect("headless without ports").ports.is_empty());

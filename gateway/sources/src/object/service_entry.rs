@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_as_people_write_it() {
+    fn typical_service_entry_is_converted() {
         let entry = read(json!({
             "hosts": ["api.example.com", "*.example.org"], "location": "MESH_EXTERNAL", "resolution": "DNS",
             "ports": [{"number": 443, "name": "https", "protocol": "TLS"}, {"number": 80, "protocol": "HTTP", "targetPort": 8080}],
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_other_namespaces_follow_only_trusted_ones() {
+    fn only_trusted_namespaces_can_export_entries_to_other_namespaces() {
         let platform = TrustedNamespaces::Listed(["shop".parse().expect("valid")].into());
         for (exported, trusted, expected, warns) in [
             (json!([]), &TrustedNamespaces::default(), Some("shop"), false),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_opens_too_much_is_refused() {
+    fn overly_broad_or_invalid_entries_are_rejected() {
         let with = |field: &str, value: Value| {
             let mut spec = json!({"hosts": ["api.example.com"], "ports": [{"number": 443, "protocol": "TLS"}]});
             spec[field] = value;

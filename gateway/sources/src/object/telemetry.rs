@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_entry_for_a_side_counts() {
+    fn last_access_logging_entry_per_mode_wins() {
         let filter = "response.code >= 400";
         let spec = json!({"accessLogging": [
             {"providers": [{"name": "envoy"}]},
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn tracing_is_read_side_by_side() {
+    fn tracing_is_configured_separately_for_client_and_server() {
         let manifest = json!({"apiVersion": "telemetry.istio.io/v1", "kind": "Telemetry", "metadata": {}, "spec": {"tracing": [
             {"randomSamplingPercentage": 12.5, "customTags": {
                 "team": {"literal": {"value": "shop"}}, "user": {"header": {"name": "X-User", "defaultValue": "nobody"}},
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_can_be_left_out_and_lack_labels() {
+    fn metric_overrides_disable_metrics_and_remove_labels() {
         let tags = json!({"source_principal": {"operation": "REMOVE"}});
         let manifest = json!({"apiVersion": "telemetry.istio.io/v1", "kind": "Telemetry", "metadata": {}, "spec": {"metrics": [
             {"providers": [{"name": "prometheus"}], "overrides": [
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_is_reported_and_a_bad_filter_refused() {
+    fn unsupported_fields_cause_warnings_and_invalid_filter_is_rejected() {
         let (_, warnings) = read(&json!({
             "accessLogging": [{"providers": [{"name": "otel"}]}], "metrcs": [],
             "metrics": [{"overrides": [

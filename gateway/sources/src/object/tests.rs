@@ -41,7 +41,7 @@ fn names_are_checked_by_kind() {
 }
 
 #[test]
-fn what_is_no_object_is_told_so() {
+fn document_that_is_not_a_kubernetes_object_is_rejected() {
     for manifest in [
         json!("text"),
         json!([1, 2]),
@@ -67,7 +67,7 @@ fn misspelt_fields_are_reported_with_their_path() {
 }
 
 #[test]
-fn an_export_says_labels_for_its_imports_and_other_fields_are_reported() {
+fn exported_labels_are_read_and_unknown_fields_are_reported() {
     let manifest = json!({
         "apiVersion": "multicluster.x-k8s.io/v1alpha1", "kind": "ServiceExport",
         "metadata": {"name": "reviews", "namespace": "shop"}, "spec": {"exportedLabels": {"team": "a", "tier": 1}, "other": 1},
@@ -84,7 +84,7 @@ fn an_export_says_labels_for_its_imports_and_other_fields_are_reported() {
 }
 
 #[test]
-fn only_operators_say_something_about_the_requests_of_all_namespaces() {
+fn only_trusted_namespaces_can_target_a_gateway_class_or_shared_gateway() {
     let security = "security.istio.io/v1";
     let envoy = "gateway.envoyproxy.io/v1alpha1";
     let of_kinds = [

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn plugins_are_written_as_in_istio() {
+    fn istio_wasm_plugin_fields_are_converted() {
         let (plugin, warnings) = read(json!({
             "selector": {"matchLabels": {"app": "reviews"}},
             "url": "ghcr.io/acme/basic-auth:1.0", "imagePullPolicy": "Always", "sha256": "AB".repeat(32),
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_an_error_that_names_it() {
+    fn invalid_plugin_is_rejected_with_a_reason() {
         let url = "https://plugins.example/a.wasm";
         for (spec, reason) in [
             (json!({}), "url is missing"),

@@ -160,7 +160,7 @@ fn unchanged_files_are_not_read_again() {
 }
 
 #[test]
-fn a_file_that_is_out_of_reach_is_not_waited_for() {
+fn scan_settles_when_a_pending_file_becomes_inaccessible() {
     let mut fixture = Fixture::new();
     fixture.write("a.yaml", &service("a"));
     fixture.scan(true);

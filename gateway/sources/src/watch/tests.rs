@@ -42,7 +42,7 @@ async fn the_watch_ends_with_the_source() {
 }
 
 #[test]
-fn own_reads_are_no_change() {
+fn read_access_events_are_not_changes() {
     assert!(!is_change(EventKind::Access(AccessKind::Open(AccessMode::Any))));
     assert!(!is_change(EventKind::Access(AccessKind::Close(AccessMode::Read))));
     assert!(is_change(EventKind::Access(AccessKind::Close(AccessMode::Write))));

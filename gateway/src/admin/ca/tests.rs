@@ -32,7 +32,7 @@ fn advance_request(root: Digest, from: RotationPhase, fence: &[&str]) -> api::Ad
 }
 
 #[tokio::test]
-async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_part() {
+async fn rotation_starts_idempotently_and_advances_once_all_clusters_acknowledge() {
     let world = World::sample();
     let first = world.ca().roots[0].key;
     let begun = start(&world.state, None).await.expect("begun");
@@ -79,7 +79,7 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
 }
 
 #[tokio::test]
-async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
+async fn advancing_a_rotation_fences_a_missing_cluster_on_request() {
     let world = World::sample();
     let root = start(&world.state, None).await.expect("begun").root;
     world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
@@ -93,7 +93,7 @@ async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
 }
 
 #[tokio::test]
-async fn a_rotation_that_signed_nothing_is_given_up_without_a_trace() {
+async fn aborting_an_unsigned_rotation_restores_the_previous_state() {
     let world = World::sample();
     let before = world.ca();
     start(&world.state, None).await.expect("begun");
@@ -105,7 +105,7 @@ async fn a_rotation_that_signed_nothing_is_given_up_without_a_trace() {
 }
 
 #[tokio::test]
-async fn a_learner_makes_no_root() {
+async fn learner_cannot_start_a_rotation() {
     let mut world = World::sample();
     let mut status = world.state.status.borrow().clone();
     status.voters = vec![2];
@@ -116,7 +116,7 @@ async fn a_learner_makes_no_root() {
 }
 
 #[tokio::test]
-async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted() {
+async fn operator_supplied_root_is_validated_before_rotation_starts() {
     let world = World::sample();
     let refused = async |next: api::NextRoot| start(&world.state, Some(next)).await.expect_err("refused").message;
     let made = |domain: &str| RootAuthority::create(&domain.parse().expect("valid"), SystemTime::now()).expect("made");
@@ -151,7 +151,7 @@ async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted()
 }
 
 #[tokio::test]
-async fn the_next_of_an_offline_root_has_to_be_named() {
+async fn rotation_from_an_offline_root_requires_an_explicit_next_root() {
     let world = World::sample();
     let root = RootAuthority::create(&"acme.mesh".parse().expect("valid"), SystemTime::now()).expect("made");
     let next = api::NextRoot::Offline { certificate: root.certificate().to_vec().into() };

@@ -119,7 +119,7 @@ fn version_2(command: u8, client: [u8; 4]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_load_balancers_connection_is_its_clients() {
+async fn connection_via_load_balancer_is_attributed_to_the_proxy_header_client() {
     let mut port = Port::serve();
     let client = [192, 0, 2, 7];
     for (source, words, expected) in [

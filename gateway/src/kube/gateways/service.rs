@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_network_policy_opens_every_target() {
+    fn network_policy_allows_every_target_port() {
         let chart = include_str!("../../../../deploy/chart/templates/services.yaml");
         assert!(chart.contains(&format!("{{port: {}, endPort: {}}}", TARGETS.start(), TARGETS.end())));
         assert!(USUAL.iter().all(|(_, target)| chart.contains(&format!("{{port: {target}}}"))));

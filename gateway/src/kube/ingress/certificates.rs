@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_is_reported_until_every_gateway_has_looked_again() {
+    fn missing_secret_is_reported_until_every_gateway_has_polled_again() {
         let mut recent = Recent(BTreeMap::new());
         let seen = Instant::now();
         let missing = BTreeMap::from([("wildcard", "there is no Secret".to_owned())]);

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sidecar_has_a_cpu_limit_only_where_it_must() {
+    fn sidecar_has_a_cpu_limit_only_where_one_is_required() {
         let limit =
             |is_unlimited, limits: &[Value]| resources(is_unlimited, json!([]), limits)["limits"]["cpu"].clone();
         assert_eq!(limit(true, &[json!("200m")]), Value::Null);

@@ -67,7 +67,7 @@ fn the_sidecar_starts_before_the_pods_own_init_containers() {
 }
 
 #[test]
-fn the_sidecars_registry_may_need_secrets() {
+fn image_pull_secrets_for_the_sidecar_are_added_to_the_pod() {
     let sidecars = InjectionSettings { pull_secrets: json!([{ "name": "own" }, { "name": "ours" }]), ..sidecars() };
     for (own, expected) in
         [(json!(null), "/spec/imagePullSecrets own"), (json!([{ "name": "own" }]), "/spec/imagePullSecrets/0 ours")]
@@ -103,7 +103,7 @@ fn with_istio_pod_gets_tls_mode_label_and_istiod_token() {
 }
 
 #[test]
-fn a_bare_pod_gets_the_lists_that_it_lacks() {
+fn patch_creates_the_lists_that_a_minimal_pod_lacks() {
     let pod = json!({ "metadata": {}, "spec": { "containers": [{ "name": "a" }] } });
     let expected = [
         "/spec/initContainers isthmus-redirect",
@@ -144,7 +144,7 @@ fn pod_redirected_by_node_agent_has_no_net_admin_and_requires_redirect_test() {
 }
 
 #[test]
-fn the_sidecar_makes_the_kubelets_probes() {
+fn kubelet_probes_are_rewritten_to_go_through_the_sidecar() {
     let container = json!({
         "name": "web",
         "ports": [{ "name": "http", "containerPort": 8080 }],
@@ -205,7 +205,7 @@ fn workloads_are_named_by_their_owner_and_labels() {
 }
 
 #[test]
-fn without_the_redirection_no_privilege_is_asked_for() {
+fn pod_without_redirection_gets_no_net_admin() {
     let annotations = json!({ "isthmus.dev/redirect": "none" });
     let pod = json!({ "metadata": { "annotations": annotations }, "spec": { "containers": [] } });
     let Injection::Patch(patch) = sidecars().inject(&pod, &Constraints::default()) else { panic!("a patch") };
@@ -213,7 +213,7 @@ fn without_the_redirection_no_privilege_is_asked_for() {
 }
 
 #[test]
-fn a_second_call_mends_what_other_webhooks_dropped() {
+fn reinvocation_restores_fields_that_other_webhooks_dropped() {
     let pod = |sidecar: Value| json!({ "spec": { "initContainers": [{ "name": "x" }, sidecar] } });
     let whole = pod(json!({ "name": "isthmus-proxy", "restartPolicy": "Always" }));
     assert_eq!(sidecars().inject(&whole, &Constraints::default()), Injection::Done);
@@ -230,7 +230,7 @@ fn a_second_call_mends_what_other_webhooks_dropped() {
 }
 
 #[test]
-fn some_pods_are_left_alone() {
+fn host_network_windows_and_istio_pods_are_not_injected() {
     for (spec, named) in [
         (json!({ "hostNetwork": true }), "hostNetwork"),
         (json!({ "nodeSelector": { "kubernetes.io/os": "windows" } }), "Windows"),
@@ -244,7 +244,7 @@ fn some_pods_are_left_alone() {
 }
 
 #[test]
-fn no_pod_makes_it_fail() {
+fn injection_does_not_panic_on_arbitrary_input() {
     bolero::check!().with_type::<String>().for_each(|text| {
         if let Ok(pod) = serde_json::from_str(text) {
             sidecars().inject(&pod, &Constraints::default());

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_keeps_its_time_until_it_changes() {
+    fn last_transition_time_changes_only_with_the_status() {
         let registry = exported(80);
         let east = "us-east".parse().expect("valid");
         let offers = registry.exports().get(&"shop/reviews".parse().expect("valid"));

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_destinations_of_a_level_have_its_share_together() {
+    fn level_share_is_divided_among_its_destinations() {
         let endpoint = |last| Endpoint {
             address: [127, 0, 11, last].into(),
             ports: BTreeMap::from([(80, 8080)]),

@@ -250,7 +250,7 @@ mod tests {
     use crate::http::body::Made;
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_ends_with_a_request_that_is_shorter_than_it_says() {
+    async fn connection_is_not_reused_after_a_body_shorter_than_its_content_length() {
         // The application answers before the body's end, or after it.
         for (length, pause, persists) in [(5, 0, true), (5, 1, true), (10, 0, false), (10, 1, false)] {
             let (near, mut far) = duplex(1_024);

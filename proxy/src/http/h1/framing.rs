@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_end_where_their_framing_says_however_they_come() {
+    fn body_framing_is_decoded_at_any_read_size() {
         let chunked = b"5;a=b\r\nhello\r\n1  \r\n!\r\n0\r\nX-Sum: 1\r\n\r\nGET";
         for step in 1..=chunked.len() {
             let expected = (b"hello!".to_vec(), 1, b"GET".to_vec());

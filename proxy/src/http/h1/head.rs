@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_is_read_however_it_comes() {
+    fn request_head_is_parsed_at_any_read_size() {
         let text =
             b"\r\nPOST /a?b HTTP/1.1\r\nHost: a\r\nX-A:  b \r\nContent-Length: 3\r\nExpect: 100-Continue\r\n\r\nabc";
         for step in 1..=text.len() {

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_early_answer_leaves_the_connection_in_step() {
+    async fn early_response_drains_the_request_body_and_keeps_the_connection() {
         let mut client = refused();
         for _ in 0..2 {
             client.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 65536\r\n\r\n").await.expect("written");
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_falls_silent_or_never_ends_is_closed() {
+    async fn lingering_close_times_out_on_idle_or_endless_uploads() {
         for (pause, expected) in [(LINGER_QUIET * 2, LINGER_QUIET), (Duration::from_secs(1), LINGER_WITHIN)] {
             let (mut read, mut write) = split(refused());
             let sending = async {

@@ -149,7 +149,7 @@ mod tests {
     const MESSAGES: usize = 1_000;
 
     #[tokio::test]
-    async fn small_messages_are_joined_while_nobody_reads() {
+    async fn small_data_frames_are_coalesced_while_unread() {
         let (near, far) = duplex(1 << 10);
         let sending = tokio::spawn(async move {
             let (mut send, connection) = h2::client::handshake(near).await.expect("a connection");

@@ -21,7 +21,7 @@ fn taken() -> (SocketAddr, std::net::TcpListener) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
+async fn bind_retries_until_the_previous_process_releases_the_port() {
     let (address, predecessor) = taken();
     let mut predecessor = Some(predecessor);
     let mut tries = 0;
@@ -37,7 +37,7 @@ async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_address_that_stays_taken_is_an_error_in_the_end() {
+async fn bind_fails_after_a_timeout_if_the_address_stays_in_use() {
     let (address, _other) = taken();
     let begun = Instant::now();
     let error =
@@ -73,7 +73,7 @@ async fn connections_are_accepted_without_nagles_delay() {
 }
 
 #[tokio::test]
-async fn connections_are_refused_while_it_is_closed() {
+async fn gated_listener_refuses_connections_while_closed() {
     let (gate, open) = watch::channel(false);
     let mut listener =
         GatedListener::bind(([127, 0, 0, 1], 0).into(), AddressKind::Machine).expect("a port").only_while(open);

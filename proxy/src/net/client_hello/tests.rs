@@ -43,7 +43,7 @@ fn hello(name: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn one_name_is_read_in_any_case_and_any_framing() {
+fn sni_is_lowercased_and_parsed_across_any_record_fragmentation() {
     let name = b"Reviews.Shop.svc.us-west.acme.mesh";
     let expected = Ok(ClientHelloProgress::Sni("reviews.shop.svc.us-west.acme.mesh".to_owned()));
     assert_eq!(parse_sni(&hello(name)), expected);
@@ -56,7 +56,7 @@ fn one_name_is_read_in_any_case_and_any_framing() {
 }
 
 #[test]
-fn every_prefix_asks_for_more_but_never_for_too_much() {
+fn partial_client_hello_requests_more_bytes_without_overreading() {
     for whole in [hello(b"a.b"), records(&message(&[server_names(&[name_entry(0, b"a.b")])]), 3)] {
         for end in 0..whole.len() {
             match parse_sni(&whole[..end]) {
@@ -100,7 +100,7 @@ fn a_missing_name_is_distinguished_from_invalid_names() {
 }
 
 #[test]
-fn other_data_than_a_client_hello_is_refused_at_once() {
+fn data_that_is_not_a_client_hello_is_rejected_immediately() {
     assert_eq!(parse_sni(b"G"), Err(ClientHelloError::NotTls));
     assert_eq!(parse_sni(b"GET / HTTP/1.1\r\n"), Err(ClientHelloError::NotTls));
     assert_eq!(parse_sni(&[0; 16]), Err(ClientHelloError::NotTls));
@@ -112,7 +112,7 @@ fn other_data_than_a_client_hello_is_refused_at_once() {
 }
 
 #[test]
-fn lengths_that_lie_are_refused_and_nothing_panics() {
+fn inconsistent_lengths_are_rejected_without_a_panic() {
     let whole = hello(b"a.b");
     for index in 5..whole.len() {
         for value in [0, 1, 127, 128, 255] {

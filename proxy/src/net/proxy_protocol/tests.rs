@@ -82,7 +82,7 @@ fn valid_headers_are_parsed() {
 }
 
 #[test]
-fn every_prefix_asks_for_more_but_never_for_too_much() {
+fn partial_header_requests_more_bytes_without_overreading() {
     for (bytes, _) in good() {
         for end in 0..bytes.len() {
             let progress = parse_header(&bytes[..end]);
@@ -98,7 +98,7 @@ fn panic_at(bytes: &[u8], progress: Result<ProxyHeaderProgress, ProxyHeaderError
 }
 
 #[test]
-fn other_data_is_refused_at_its_first_wrong_byte() {
+fn data_that_is_not_a_proxy_header_is_rejected_at_the_first_wrong_byte() {
     for bytes in
         [&b"\x16\x03\x01"[..], b"GET / HTTP/1.1\r\n\r\n", b"P ", b"PROXY\t", b"proxy TCP4", b"\r\n\r\nQ", b"\0"]
     {
@@ -107,7 +107,7 @@ fn other_data_is_refused_at_its_first_wrong_byte() {
 }
 
 #[test]
-fn a_line_is_exactly_as_the_protocol_writes_it() {
+fn malformed_v1_line_is_rejected() {
     for line in [
         "PROXY TCP4 192.0.2.1 198.51.100.1 56324",
         "PROXY TCP4 192.0.2.1 198.51.100.1 56324 443 ",
@@ -145,7 +145,7 @@ fn a_line_is_exactly_as_the_protocol_writes_it() {
 }
 
 #[test]
-fn a_line_that_does_not_end_is_given_up_when_it_cannot_end_in_time() {
+fn unterminated_v1_line_is_rejected_at_the_length_limit() {
     let endless = [LINE_BEGIN, &[b'x'; LINE_LEN_MAX]].concat();
     assert_eq!(parse_header(&endless[..LINE_LEN_MAX - 2]), Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MAX)));
     assert_eq!(parse_header(&endless[..LINE_LEN_MAX - 1]), Err(ProxyHeaderError::LineTooLong));
@@ -160,7 +160,7 @@ fn a_line_that_does_not_end_is_given_up_when_it_cannot_end_in_time() {
 }
 
 #[test]
-fn a_binary_header_is_of_version_2_and_for_tcp() {
+fn v2_header_with_unsupported_version_command_or_transport_is_rejected() {
     for (command, kind) in [
         (0x11, 0x11),
         (0x31, 0x11),
@@ -180,7 +180,7 @@ fn a_binary_header_is_of_version_2_and_for_tcp() {
 }
 
 #[test]
-fn lengths_that_lie_are_refused() {
+fn inconsistent_v2_lengths_are_rejected() {
     assert_eq!(parse_header(&v2(0x21, 0x11, &IPV4[..11])), Err(ProxyHeaderError::Length));
     assert_eq!(parse_header(&v2(0x21, 0x11, &[])), Err(ProxyHeaderError::Length));
     assert_eq!(parse_header(&v2(0x21, 0x21, &ipv6()[..35])), Err(ProxyHeaderError::Length));
@@ -199,7 +199,7 @@ fn lengths_that_lie_are_refused() {
 }
 
 #[test]
-fn a_checksum_that_is_there_has_to_be_right() {
+fn crc32c_checksum_is_verified_if_present() {
     // The check value of CRC-32C, over the digits 1 to 9.
     assert_eq!(!b"123456789".iter().fold(u32::MAX, crc32c), 0xE306_9283);
     let (checked, _) = good().swap_remove(9);

@@ -17,7 +17,7 @@ fn metrics() -> Metrics {
 }
 
 #[tokio::test]
-async fn half_close_is_passed_on_and_the_other_direction_goes_on() {
+async fn half_close_is_propagated_and_the_other_direction_stays_open() {
     let (mut client, client_side) = pair().await;
     let (upstream_side, mut server) = pair().await;
     let counted = metrics();

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn each_format_is_read() {
+    fn w3c_and_b3_headers_are_parsed() {
         let known = (u128::from_str_radix(TRACE, 16).ok(), u64::from_str_radix(SPAN, 16).ok());
         let half = u128::from_str_radix(&TRACE[16..], 16).ok();
         for (fields, expected) in [
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_format_that_came_is_written() {
+    fn context_is_propagated_in_every_received_format() {
         let fields = [("b3", "0"), ("x-b3-traceid", "x"), ("x-b3-parentspanid", SPAN)];
         let fields = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("valid")));
         let mut headers: HeaderMap = fields.into_iter().collect();

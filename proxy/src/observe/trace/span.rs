@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_has_the_attributes_of_the_conventions_and_no_query() {
+    fn span_has_semantic_convention_attributes_and_omits_the_query() {
         let trace = Trace { id: 1, parent: Some(2), span: 3, began: SystemTime::now(), formats: Formats::default() };
         let headers = [("host", "reviews:9080"), ("x-user", "ada")];
         let headers = headers.map(|(name, value)| (name.parse().expect("valid"), value.parse().expect("valid")));

@@ -74,7 +74,7 @@ fn bearer(token: &str) -> Request<()> {
 }
 
 #[test]
-fn a_token_is_valid_by_a_key_of_its_issuer_until_its_end() {
+fn token_needs_a_signature_of_its_issuer_and_a_current_validity_period() {
     let key = Key::new("a");
     let other = Key::new("a");
     let rule = rule(&[&key]);

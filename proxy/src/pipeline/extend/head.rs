@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_read_as_they_are_written() {
+    fn header_pairs_round_trip() {
         let pairs: [HeaderPair<'_>; 2] = [(b":path", b"/a"), (b"x-empty", b"")];
         let written = encode_pairs(|| pairs.into_iter());
         assert_eq!(decode_pairs(&written).collect::<Vec<_>>(), pairs);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plugin_changes_no_header_that_data_planes_vouch_for() {
+    fn plugin_cannot_change_protected_headers() {
         let mut request = Request::new(RequestBody::empty());
         request.headers_mut().insert("x-forwarded-client-cert", HeaderValue::from_static("URI=spiffe://a"));
         let changes = PluginMutations::read(
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_keeps_a_final_status() {
+    fn plugin_cannot_set_an_informational_or_invalid_status() {
         for (code, expected) in [("404", 404), ("100", 200), ("99999", 200)] {
             let (mut response, ()) = http::Response::new(()).into_parts();
             PluginMutations::read(vec![change(Kind::Set, ":status", code)], false).apply_to_response(&mut response);

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_are_released_and_kinds_do_not_share_them() {
+    fn permits_are_counted_per_resource_kind_and_released_on_drop() {
         let permits = Permits::default();
         let limits = CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 };
         let request = permits.try_acquire(ResourceKind::Requests, &limits).expect("free");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_has_a_part_of_the_connections() {
+    fn connections_are_limited_per_client_and_in_total() {
         let permits = Permits::default();
         let limits = CircuitBreaker { connections: 3, ..CircuitBreaker::default() };
         let enter = |client: u8| {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_a_share_of_requests_and_time() {
+    fn retry_budget_refills_per_request_and_per_second() {
         let start = Instant::now();
         let policy = RetryBudget::default();
         let mut budget = RetryTokens::new(&policy, start);

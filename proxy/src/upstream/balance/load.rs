@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_does_not_make_up_for_slowness() {
+    fn high_weight_does_not_compensate_for_high_latency() {
         let large = |latency| cost(0, 20, Some(latency));
         let small = cost(0, 1, Some(100));
         assert!(large(133).is_below(&small) && !small.is_below(&large(133)), "a little further away");
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_gets_its_share_little_by_little() {
+    fn slow_start_ramps_up_the_share_of_a_new_upstream() {
         let start = Instant::now();
         let warmup = Warmup::default();
         let target = UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), start);

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_is_passed_on_admits_one_more_request() {
+    fn released_trial_slot_admits_one_more_request() {
         let now = Instant::now();
         let mut record = OutlierRecord { state: OutlierState::Ejected { until: now }, ..OutlierRecord::default() };
         assert_eq!([record.try_admit(now), record.try_admit(now)], [true, false]);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_ejects_at_once_and_one_trial_decides() {
+    fn connect_failure_ejects_immediately_and_one_trial_request_decides_recovery() {
         let start = Instant::now();
         let mut record = OutlierRecord::default();
         assert_eq!(fail(&mut record, FailureKind::Connect, start), Some(FIRST));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn ejections_grow_to_a_bound() {
+    fn ejection_time_grows_up_to_the_maximum() {
         let mut now = Instant::now();
         let mut record = OutlierRecord::default();
         let mut last = Duration::ZERO;
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_without_outcome_makes_room_for_another() {
+    fn timed_out_trial_admits_another_trial_request() {
         let start = Instant::now();
         let mut record = OutlierRecord::default();
         fail(&mut record, FailureKind::Connect, start);

@@ -140,7 +140,7 @@ fn proxies_agree_on_keys_among_more_sidecars_than_their_subsets_have() {
 }
 
 #[test]
-fn a_key_reaches_its_sidecar_through_another_gateway() {
+fn hash_key_reaches_the_same_sidecar_through_another_gateway() {
     let service = sticky_service();
     let traffic = balancer().port_balancer(&service, PORT);
     let now = Instant::now();
@@ -156,7 +156,7 @@ fn a_key_reaches_its_sidecar_through_another_gateway() {
 }
 
 #[test]
-fn load_stays_even_among_equals() {
+fn load_is_spread_evenly_across_equal_destinations() {
     let fixture = Fixture::of(5);
     let now = Instant::now();
     let held: Vec<Pick> = (0..500).filter_map(|_| fixture.pick(&TriedDestinations::default(), now)).collect();
@@ -169,7 +169,7 @@ fn load_stays_even_among_equals() {
 }
 
 #[test]
-fn a_slow_destination_gets_less() {
+fn destination_with_outstanding_requests_gets_fewer_new_ones() {
     let fixture = Fixture::of(2);
     let now = Instant::now();
     let slow: Vec<Pick> = (0..20).filter_map(|_| fixture.pick(&TriedDestinations::default(), now)).collect();
@@ -261,7 +261,7 @@ fn upload_time_does_not_count_as_latency() {
 }
 
 #[test]
-fn a_newcomer_gets_little_at_first() {
+fn new_instance_gets_little_traffic_during_slow_start() {
     let mut fixture = Fixture::of(1);
     let start = Instant::now();
     drop(fixture.pick(&TriedDestinations::default(), start));
@@ -297,7 +297,7 @@ fn at_most_half_are_ejected_for_error_responses() {
 }
 
 #[test]
-fn requests_come_back_to_a_nearer_level_little_by_little() {
+fn failback_to_a_nearer_level_is_gradual() {
     let mut fixture = Fixture::of(1);
     fixture.service = Arc::new(Service { remotes: vec![remote(1, 10)], ..Service::clone(&service(1)) });
     let start = Instant::now();
@@ -433,7 +433,7 @@ fn a_new_view_applies_and_keeps_destination_state() {
 }
 
 #[test]
-fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
+fn retry_tries_a_remote_cluster_before_exhausting_local_instances() {
     let mut near = Service::clone(&service(10));
     near.remotes.push(remote(1, 1));
     let mut fixture = Fixture::of(1);

@@ -33,7 +33,7 @@ async fn silent(served: &Served, count: usize) -> Vec<UnixStream> {
 }
 
 #[tokio::test]
-async fn the_connection_after_the_last_is_closed_and_a_place_that_is_left_is_given_again() {
+async fn connection_over_the_limit_is_closed_and_freed_slot_is_reused() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let (served, _gateway) = Served::ready(&federation, known, LIFETIME).await;
@@ -68,7 +68,7 @@ async fn unlisted_users_take_no_slot_and_are_disconnected() {
 }
 
 #[tokio::test]
-async fn a_connection_has_so_many_streams_and_the_next_waits_for_one_to_end() {
+async fn stream_over_the_per_connection_limit_waits_for_a_free_slot() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let (served, _gateway) = Served::ready(&federation, known, LIFETIME).await;
@@ -94,7 +94,7 @@ async fn a_connection_has_so_many_streams_and_the_next_waits_for_one_to_end() {
 }
 
 #[tokio::test]
-async fn shutdown_ends_streams_and_takes_the_socket_away() {
+async fn shutdown_ends_streams_and_removes_the_socket() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let (mut served, _gateway) = Served::ready(&federation, known, LIFETIME).await;

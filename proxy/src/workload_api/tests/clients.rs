@@ -78,7 +78,7 @@ async fn an_open_stream_gets_each_renewed_certificate() {
 }
 
 #[tokio::test]
-async fn an_open_stream_gets_new_members_and_roots_in_full_and_loses_old_ones() {
+async fn open_stream_gets_full_bundles_when_members_or_roots_change() {
     let federation = Federation::new("us-east");
     let (facts, known) = watch::channel(two_members(&federation));
     let (served, _gateway) = Served::ready(&federation, known, LIFETIME).await;
@@ -110,7 +110,7 @@ async fn an_open_stream_gets_new_members_and_roots_in_full_and_loses_old_ones() 
 }
 
 #[tokio::test]
-async fn a_source_that_looks_after_itself_follows_renewals() {
+async fn x509_source_client_follows_renewals() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let (served, _gateway) = Served::ready(&federation, known, RENEWED_SOON).await;

@@ -52,7 +52,7 @@ async fn a_call_without_the_security_header_is_refused() {
 }
 
 #[tokio::test]
-async fn users_get_what_they_are_listed_for() {
+async fn only_allowed_users_receive_an_svid() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let gateway = FakeGateway::start(&federation, known, LIFETIME).await;
@@ -93,7 +93,7 @@ async fn before_there_is_an_identity_clients_are_asked_to_retry() {
 }
 
 #[tokio::test]
-async fn what_is_not_offered_or_not_grpc_is_refused_and_the_connection_goes_on() {
+async fn unsupported_or_malformed_calls_fail_without_closing_the_connection() {
     let federation = Federation::new("us-east");
     let (_facts, known) = watch::channel(two_members(&federation));
     let (served, _gateway) = Served::ready(&federation, known, LIFETIME).await;
@@ -112,7 +112,7 @@ async fn what_is_not_offered_or_not_grpc_is_refused_and_the_connection_goes_on()
 }
 
 #[tokio::test]
-async fn a_socket_that_answers_is_not_taken_from_its_owner() {
+async fn bind_fails_if_the_socket_is_in_use_or_its_directory_is_missing() {
     let federation = Federation::new("us-east");
     let served = Served::start(&federation, nowhere(), AllowedUsers::Owner);
     let bind = |socket: PathBuf| {

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_properties_too() {
+    fn headers_are_readable_as_properties() {
         let mut stream = GuestStream::default();
         for (name, value) in [(":path", "/a?b"), (":authority", "shop"), ("x-a", "c")] {
             assert!(stream.request.headers.change(Kind::Add, name.as_bytes(), value.as_bytes()).is_ok());

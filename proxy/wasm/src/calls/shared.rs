@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_changes_only_from_the_one_that_was_read() {
+    fn set_with_a_stale_cas_value_is_refused() {
         let mut shared = SharedData::default();
         assert_eq!(shared.set(b"a", vec![1], 7), Err(AbiStatus::CasMismatch));
         assert_eq!(shared.set(b"a", vec![1], 0), Ok(()));

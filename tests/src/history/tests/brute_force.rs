@@ -111,7 +111,7 @@ fn compare<M: Model>(
 }
 
 #[test]
-fn registers_are_judged_as_by_definition() {
+fn register_verdicts_match_brute_force() {
     let operation = |random: &mut XorShift| match random.below(4) {
         0 => RegisterOp::Write(random.below(3)),
         1 => RegisterOp::CompareAndSet(random.below(3), random.below(3)),
@@ -125,7 +125,7 @@ fn registers_are_judged_as_by_definition() {
 }
 
 #[test]
-fn counters_are_judged_as_by_definition() {
+fn counter_verdicts_match_brute_force() {
     let operation = |random: &mut XorShift| match random.below(3) {
         0 => CounterOp::Add(1 + random.below(2)),
         _ => CounterOp::Get,
@@ -137,7 +137,7 @@ fn counters_are_judged_as_by_definition() {
 }
 
 #[test]
-fn tokens_are_judged_as_by_definition() {
+fn token_verdicts_match_brute_force() {
     compare(
         &Token,
         0x5eed_0003,
@@ -150,7 +150,7 @@ fn tokens_are_judged_as_by_definition() {
 }
 
 #[test]
-fn logs_are_judged_as_by_definition() {
+fn log_verdicts_match_brute_force() {
     let operation = |random: &mut XorShift| match random.below(2) {
         0 => LogOp::Append(random.below(3)),
         _ => LogOp::Entries,

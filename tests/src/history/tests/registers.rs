@@ -17,7 +17,7 @@ fn sequence(steps: impl IntoIterator<Item = (usize, RegisterOp, RegisterRet)>) -
 }
 
 #[test]
-fn nothing_is_linearizable() {
+fn empty_history_is_linearizable() {
     assert_eq!(check(&Register, &History::new()), Verdict::Linearizable);
 }
 
@@ -34,7 +34,7 @@ fn a_read_during_a_write_may_see_either_value() {
 }
 
 #[test]
-fn a_stale_read_is_shown_with_what_it_should_have_seen() {
+fn stale_read_is_reported_with_the_expected_value() {
     let history = sequence([(1, Write(1), Written), (1, Write(2), Written), (2, Read, Value(1))]);
     let text = violation(check(&Register, &history)).to_string();
     let expected = "\
@@ -49,7 +49,7 @@ then the state is 2, and none of these can be next:
 }
 
 #[test]
-fn a_value_seen_may_not_be_unseen() {
+fn reading_the_old_value_after_the_new_one_is_a_violation() {
     // While the write is pending, one client sees it and, later, another does not.
     let mut history = History::new();
     let write = history.invoke(1, Write(1));
@@ -79,7 +79,7 @@ fn a_lost_update_is_a_violation() {
 }
 
 #[test]
-fn of_concurrent_compare_and_sets_exactly_one_wins() {
+fn exactly_one_concurrent_compare_and_set_succeeds() {
     let verdict = |outcomes: [bool; 3]| {
         let mut history = History::new();
         let invocations: Vec<_> = (1..)
@@ -99,7 +99,7 @@ fn of_concurrent_compare_and_sets_exactly_one_wins() {
 }
 
 #[test]
-fn keys_are_judged_apart() {
+fn keys_are_checked_independently() {
     let steps = |second: u32| {
         let mut history = History::new();
         for (operation, answer) in [

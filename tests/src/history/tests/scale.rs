@@ -25,7 +25,7 @@ fn a_thousand_operations_of_a_correct_service_are_linearizable() {
 }
 
 #[test]
-fn a_value_from_nowhere_after_a_thousand_operations_is_found() {
+fn never_written_value_is_detected_after_a_thousand_operations() {
     let mut history = long_history(1);
     let read = history.invoke(0, RegisterOp::Read);
     history.returned(read, RegisterRet::Value(12_345));

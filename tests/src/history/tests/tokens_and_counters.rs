@@ -19,17 +19,17 @@ fn concurrently(redemptions: &[(u32, Redemption)]) -> Verdict<Redeem, Redemption
 }
 
 #[test]
-fn one_party_redeems_a_token() {
+fn single_successful_redemption_is_linearizable() {
     assert_eq!(concurrently(&[(1, Refused), (2, Won { id: 2 }), (3, Refused)]), Verdict::Linearizable);
 }
 
 #[test]
-fn a_winner_may_be_told_twice() {
+fn same_client_may_redeem_a_token_twice() {
     assert_eq!(concurrently(&[(1, Won { id: 1 }), (1, Won { id: 1 }), (2, Refused)]), Verdict::Linearizable);
 }
 
 #[test]
-fn two_winners_are_a_violation() {
+fn successful_redemptions_by_two_clients_are_a_violation() {
     let violation = violation(concurrently(&[(1, Won { id: 1 }), (2, Won { id: 2 })]));
     assert_eq!(violation.prefix.len(), 1, "{violation}");
     assert_eq!(violation.refused.len(), 1, "{violation}");
@@ -37,12 +37,12 @@ fn two_winners_are_a_violation() {
 }
 
 #[test]
-fn a_winner_is_told_its_own_id() {
+fn repeated_redemption_with_another_id_is_a_violation() {
     violation(concurrently(&[(1, Won { id: 1 }), (1, Won { id: 2 })]));
 }
 
 #[test]
-fn a_loser_refused_before_anyone_redeemed_is_a_violation() {
+fn refusal_before_any_redemption_is_a_violation() {
     let mut history = History::new();
     let loser = history.invoke(1, Redeem { by: 1 });
     history.returned(loser, Refused);
@@ -55,7 +55,7 @@ fn a_loser_refused_before_anyone_redeemed_is_a_violation() {
 }
 
 #[test]
-fn a_loser_may_owe_its_refusal_to_a_redemption_that_nobody_heard_of() {
+fn unacknowledged_redemption_can_explain_a_refusal() {
     let mut history = History::new();
     history.invoke(2, Redeem { by: 2 });
     let loser = history.invoke(1, Redeem { by: 1 });

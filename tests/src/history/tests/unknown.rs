@@ -19,7 +19,7 @@ fn get(history: &mut History<CounterOp, CounterRet>, seen: u32) {
 }
 
 #[test]
-fn a_lost_write_may_take_effect_late_or_never_but_once() {
+fn unacknowledged_write_takes_effect_at_most_once_at_any_later_time() {
     let mut history = History::new();
     history.invoke(1, Write(1));
     read(&mut history, 2, 0);
@@ -32,7 +32,7 @@ fn a_lost_write_may_take_effect_late_or_never_but_once() {
 }
 
 #[test]
-fn a_lost_write_takes_no_effect_before_its_invocation() {
+fn unacknowledged_write_cannot_take_effect_before_its_invocation() {
     let mut history = History::new();
     read(&mut history, 2, 1);
     history.invoke(1, Write(1));
@@ -41,7 +41,7 @@ fn a_lost_write_takes_no_effect_before_its_invocation() {
 }
 
 #[test]
-fn one_lost_write_hides_another() {
+fn unacknowledged_writes_may_take_effect_in_any_order() {
     let mut history = History::new();
     for value in [1, 2, 3] {
         history.invoke(1, Write(value));
@@ -53,7 +53,7 @@ fn one_lost_write_hides_another() {
 }
 
 #[test]
-fn a_ghost_explains_a_command_that_its_own_retry_met() {
+fn ghost_operation_explains_a_retry_that_sees_its_own_first_attempt() {
     // The first attempt swaps, its response is lost, and the retry finds the value changed.
     let mut history = History::new();
     let swap = history.invoke(1, CompareAndSet(0, 1));
@@ -68,7 +68,7 @@ fn a_ghost_explains_a_command_that_its_own_retry_met() {
 }
 
 #[test]
-fn each_ghost_takes_effect_once_and_as_late_as_it_likes() {
+fn ghost_operation_takes_effect_at_most_once_at_any_later_time() {
     let mut history = History::new();
     let add = history.invoke(1, Add(5));
     history.ghost(Add(5), add.at());
@@ -81,7 +81,7 @@ fn each_ghost_takes_effect_once_and_as_late_as_it_likes() {
 }
 
 #[test]
-fn many_equal_unknown_operations_are_only_counted() {
+fn identical_unknown_operations_do_not_grow_the_search() {
     let mut history = History::new();
     for client in 0..200 {
         history.invoke(client, Add(1));
@@ -95,7 +95,7 @@ fn many_equal_unknown_operations_are_only_counted() {
 }
 
 #[test]
-fn unknown_operations_that_explain_nothing_are_left_out() {
+fn unneeded_unknown_operations_do_not_grow_the_search() {
     // The unknown operations could be placed anywhere, yet one configuration per answered operation suffices.
     let mut history = History::new();
     for number in 0..50 {
@@ -110,7 +110,7 @@ fn unknown_operations_that_explain_nothing_are_left_out() {
 }
 
 #[test]
-fn it_matters_which_unknown_operations_made_a_state() {
+fn search_distinguishes_equal_states_reached_by_different_unknown_operations() {
     // Five is 1 + 4 or 2 + 3, and each choice leaves different operations for the next step.
     for next in [6, 7, 8, 9] {
         let mut history = History::new();
@@ -124,7 +124,7 @@ fn it_matters_which_unknown_operations_made_a_state() {
 }
 
 #[test]
-fn many_different_lost_writes_do_not_multiply() {
+fn many_distinct_unacknowledged_writes_stay_within_the_search_budget() {
     let mut history = History::new();
     for value in 1..=80 {
         history.invoke(1, Write(value));
@@ -137,7 +137,7 @@ fn many_different_lost_writes_do_not_multiply() {
 }
 
 #[test]
-fn what_still_multiplies_ends_undecided() {
+fn exponential_search_ends_undecided_at_its_budget() {
     // A subset-sum problem: no subset of the distinct amounts adds up to the observed sum.
     let mut history = History::new();
     for power in 0..20 {

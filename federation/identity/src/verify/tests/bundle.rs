@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_workload_of_the_federation_verifies_for_both_ends() {
+fn workload_certificate_verifies_as_client_and_server() {
     let federation = TestFederation::found();
     let chain = svid(&federation);
     let with_root = [chain.clone(), vec![federation.root.certificate().to_vec()]].concat();
@@ -17,7 +17,7 @@ fn a_workload_of_the_federation_verifies_for_both_ends() {
 }
 
 #[test]
-fn a_strangers_root_in_the_chain_earns_no_trust() {
+fn untrusted_root_included_in_the_chain_is_rejected() {
     let ours = TestFederation::found();
     let theirs = TestFederation::found();
     let chain = [svid(&theirs), vec![theirs.root.certificate().to_vec()]].concat();

@@ -82,6 +82,6 @@ fn run(cases: Vec<Case>) {
 }
 
 #[test]
-fn the_unchanged_chain_is_good() {
+fn unmodified_chain_verifies() {
     run(vec![("unchanged", |_| {}, Ok(()))]);
 }

@@ -39,21 +39,21 @@ fn signatures_with_old_hashes_are_refused_at_every_level() {
 }
 
 #[test]
-fn rsa_keys_sign_nothing_however_long_they_are() {
+fn rsa_issuers_are_rejected_at_any_key_size() {
     for chain in [[der!("leaf-by-rsa1024"), der!("east-rsa1024")], [der!("leaf-by-rsa2048"), der!("east-rsa2048")]] {
         assert!(is_unsupported(&verdict(&chain)), "{:?}", verdict(&chain));
     }
 }
 
 #[test]
-fn keys_of_other_kinds_are_no_peers() {
+fn leaf_with_rsa_or_p521_key_is_rejected() {
     for leaf in [der!("leaf-rsa1024"), der!("leaf-rsa2048"), der!("leaf-p521")] {
         assert_eq!(verdict(&[leaf, der!("east")]), Err(VerifyError::KeyType));
     }
 }
 
 #[test]
-fn no_root_is_of_an_old_kind() {
+fn sha1_and_rsa_roots_are_rejected() {
     for root in [der!("root-sha1"), der!("root-rsa1024"), der!("root-rsa2048")] {
         let refused = TrustBundle::new(federation_domain(), vec![root.to_vec()]);
         assert!(matches!(refused, Err(IdentityError::Certificate { role: "root", .. })), "{refused:?}");

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_cluster_cannot_vouch_for_another() {
+fn intermediate_cannot_issue_for_another_trust_domain() {
     let forger = Forger::new();
     let west = "spiffe://us-west.acme.mesh/ns/shop/sa/reviews";
     let refused = forger.verdict(&leaf(&[west], forger.now)).expect_err("foreign");
@@ -29,7 +29,7 @@ fn another_federation_is_refused_even_under_our_root() {
 }
 
 #[test]
-fn an_authority_is_not_a_peer() {
+fn ca_certificate_is_rejected_as_a_leaf() {
     let forger = Forger::new();
     let chain = [forger.east.der().clone(), forger.root.der().clone()];
     assert_eq!(forger.verify(&chain), Err(VerifyError::LeafIsAuthority));
@@ -43,7 +43,7 @@ fn an_authority_is_not_a_peer() {
 }
 
 #[test]
-fn a_leaf_serves_only_its_usages() {
+fn leaf_without_the_required_key_usage_is_rejected() {
     let forger = Forger::new();
     let mut client_only = leaf(&[REVIEWS], forger.now);
     client_only.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -57,7 +57,7 @@ fn a_leaf_serves_only_its_usages() {
 }
 
 #[test]
-fn the_issuer_is_a_clusters_intermediate_directly_below_the_root() {
+fn workload_issuer_must_be_a_cluster_intermediate_directly_below_the_root() {
     let forger = Forger::new();
     let good = leaf(&[REVIEWS], forger.now);
     // By the root itself.
@@ -89,7 +89,7 @@ fn the_issuer_is_a_clusters_intermediate_directly_below_the_root() {
 }
 
 #[test]
-fn a_gateway_is_the_roots_and_a_workload_its_clusters() {
+fn gateway_must_be_issued_by_the_root_and_workload_by_its_intermediate() {
     let forger = Forger::new();
     let gateway = leaf(&["spiffe://us-east.acme.mesh/gateway/gw-1"], forger.now);
     // Only the root may sign a gateway; an intermediate may not, even for its own cluster.
@@ -107,7 +107,7 @@ fn a_gateway_is_the_roots_and_a_workload_its_clusters() {
 }
 
 #[test]
-fn an_intermediate_of_a_previous_root_is_good_as_long_as_that_root_is() {
+fn intermediate_of_a_previous_root_verifies_while_that_root_is_trusted() {
     let previous = Forger::new();
     let current = Forger::new();
     let chain = [previous.issue(&leaf(&[REVIEWS], previous.now), &previous.east), previous.east.der().clone()];

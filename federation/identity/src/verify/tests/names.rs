@@ -45,7 +45,7 @@ fn a_leaf_has_exactly_one_strict_spiffe_id() {
 }
 
 #[test]
-fn a_second_list_of_names_is_refused() {
+fn duplicate_san_extension_is_rejected() {
     let forger = Forger::new();
     let mut twice = leaf(&[REVIEWS], forger.now);
     // A SubjectAltName (2.5.29.17) of one DNS name, beside the regular one.
@@ -55,7 +55,7 @@ fn a_second_list_of_names_is_refused() {
 }
 
 #[test]
-fn names_of_hosts_stay_within_the_trust_domain() {
+fn dns_san_outside_the_trust_domain_is_rejected() {
     let federation = TestFederation::found();
     let cluster_key = key();
     let csr = CertificateParams::default().serialize_request(&cluster_key).expect("requested");

@@ -19,7 +19,7 @@ fn clocks_may_differ_by_the_skew_and_no_more() {
 }
 
 #[test]
-fn expired_issuers_end_trust() {
+fn chain_with_expired_intermediate_or_root_is_rejected() {
     let forger = Forger::new();
     let good = leaf(&[REVIEWS], forger.now);
     let mut expired = authority("east", Some("us-east.acme.mesh"), Some(0), forger.now);

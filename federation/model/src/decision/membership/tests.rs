@@ -67,7 +67,7 @@ fn ask(peer: &str, service: &str, port: u16, own_address: IpAddr) -> Result<Sock
 }
 
 #[test]
-fn members_reach_exported_services_at_the_applications_port() {
+fn call_to_an_exported_service_resolves_to_the_application_port() {
     let app = Ok(SocketAddr::new(HERE, 8080));
     assert_eq!(ask(OWN, "shop/reviews", 9080, HERE), app);
     assert_eq!(ask(MEMBER, "shop/reviews", 9080, HERE), app);
@@ -96,7 +96,7 @@ fn caller_from_non_member_cluster_is_denied() {
 }
 
 #[test]
-fn only_the_services_own_ports_and_places_are_reached() {
+fn call_to_an_unknown_port_or_a_non_instance_address_is_denied() {
     assert_eq!(ask(MEMBER, "shop/reviews", 22, HERE), Err(MembershipDenial::NoSuchPort(name("shop/reviews"), 22)));
     // The port of the application is not a port of the service.
     assert_eq!(ask(MEMBER, "shop/reviews", 8080, HERE), Err(MembershipDenial::NoSuchPort(name("shop/reviews"), 8080)));
@@ -104,7 +104,7 @@ fn only_the_services_own_ports_and_places_are_reached() {
 }
 
 #[test]
-fn authorization_is_decided_before_place_and_port() {
+fn export_check_precedes_address_and_port_checks() {
     let denied = ask(MEMBER, "shop/internal", 22, ELSEWHERE);
     assert_eq!(denied, Err(MembershipDenial::NotExported(name("shop/internal"))));
     let view = view();

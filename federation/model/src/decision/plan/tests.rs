@@ -118,7 +118,7 @@ fn a_healthy_cluster_keeps_all_of_its_traffic() {
 }
 
 #[test]
-fn up_to_two_sevenths_lost_nothing_spills_and_then_in_proportion() {
+fn traffic_spills_proportionally_once_over_two_sevenths_of_instances_are_lost() {
     let at = |ready| shares(&plan(&service(ready, 10, vec![remote(1, OtherRegion, &[Up], 5, 5)]), PORT, all_usable));
     assert_eq!(at(8), [(SameCluster, 1_000), (OtherRegion, 0)]);
     assert_eq!(at(7), [(SameCluster, 980), (OtherRegion, 20)]);
@@ -139,7 +139,7 @@ fn overflow_goes_to_the_nearest_level_with_capacity() {
 }
 
 #[test]
-fn when_all_levels_together_are_short_each_takes_more_in_proportion() {
+fn shares_are_normalized_when_total_capacity_is_insufficient() {
     let plan = plan(&service(1, 10, vec![remote(1, OtherRegion, &[Up], 2, 10)]), PORT, all_usable);
     assert_eq!(shares(&plan), [(SameCluster, 334), (OtherRegion, 666)]);
 }
@@ -182,13 +182,13 @@ fn a_policy_divides_the_requests_among_localities() {
 }
 
 #[test]
-fn a_sliver_of_the_only_level_takes_everything() {
+fn only_level_gets_all_traffic_even_with_minimal_capacity() {
     let plan = plan(&service(0, 0, vec![remote(1, OtherRegion, &[Up], 1, 10_000)]), PORT, all_usable);
     assert_eq!(shares(&plan), [(OtherRegion, 1_000)]);
 }
 
 #[test]
-fn a_cluster_counts_by_its_instances_however_many_gateways_it_has() {
+fn cluster_share_depends_on_instances_and_not_on_gateway_count() {
     let remotes = |gateways: &[Reach]| {
         vec![
             remote(1, SameRegion, &[Up], 10, 10),
@@ -202,7 +202,7 @@ fn a_cluster_counts_by_its_instances_however_many_gateways_it_has() {
 }
 
 #[test]
-fn gateways_known_to_be_down_are_skipped_and_unheard_ones_are_not() {
+fn down_gateways_are_skipped_and_those_with_unknown_health_are_used() {
     let remotes = vec![remote(1, SameRegion, &[Down, Up], 4, 4), remote(2, SameRegion, &[Unknown], 1, 1)];
     let plan = plan(&service(0, 0, remotes), PORT, all_usable);
     let nodes: Vec<NodeId> = plan.levels[0]
@@ -227,7 +227,7 @@ fn ejected_destinations_lose_their_share_to_the_next_level() {
 }
 
 #[test]
-fn a_level_that_is_mostly_suspected_is_used_whole_when_there_is_not_enough_elsewhere() {
+fn mostly_ejected_level_enters_panic_mode_unless_others_have_capacity() {
     let suspected = |last: u8| move |key: &UpstreamKey| !matches!(key, UpstreamKey::Local(at) if at.ip() <= IpAddr::from([127, 0, 11, last]));
     let destinations = |service: &Service, last: u8| plan(service, PORT, suspected(last)).levels[0].destinations.len();
     let alone = service(10, 10, vec![]);
@@ -238,7 +238,7 @@ fn a_level_that_is_mostly_suspected_is_used_whole_when_there_is_not_enough_elsew
 }
 
 #[test]
-fn when_nothing_is_usable_suspicion_is_ignored() {
+fn ejections_are_ignored_when_no_destination_is_usable() {
     let service = service(1, 1, vec![remote(1, OtherRegion, &[Down], 1, 1)]);
     assert_eq!(shares(&plan(&service, PORT, |_| false)), [(SameCluster, 1_000)]);
     let down = self::service(0, 0, vec![remote(1, OtherRegion, &[Down], 1, 1)]);
@@ -246,7 +246,7 @@ fn when_nothing_is_usable_suspicion_is_ignored() {
 }
 
 #[test]
-fn near_instances_come_first_where_a_service_prefers_them() {
+fn topology_preference_puts_same_zone_or_node_instances_first() {
     let mut service = service(10, 10, vec![remote(1, OtherRegion, &[Up], 5, 5)]);
     let endpoints = service.endpoints.iter().enumerate();
     let placed =
@@ -263,7 +263,7 @@ fn near_instances_come_first_where_a_service_prefers_them() {
 }
 
 #[test]
-fn nothing_ready_anywhere_is_an_empty_plan() {
+fn plan_is_empty_without_ready_instances() {
     let service = service(0, 3, vec![remote(1, OtherRegion, &[Up], 0, 5), remote(2, SameZone, &[], 5, 5)]);
     let plan = plan(&service, PORT, all_usable);
     assert!(plan.levels.is_empty());
@@ -279,7 +279,7 @@ fn only_destinations_with_the_port_are_planned() {
 }
 
 #[test]
-fn the_first_choice_falls_exactly_by_share_and_the_rest_nearest_first() {
+fn first_level_is_chosen_by_share_and_fallbacks_by_proximity() {
     let remotes = vec![remote(1, SameZone, &[Up], 5, 10), remote(2, OtherRegion, &[Up], 9, 10)];
     let plan = plan(&service(1, 10, remotes), PORT, all_usable);
     let mut counted: BTreeMap<Proximity, u32> = BTreeMap::new();
@@ -323,7 +323,7 @@ fn selections(plan: &LocalityPlan) -> Vec<(Selection, u32)> {
 }
 
 #[test]
-fn sidecars_of_another_cluster_are_destinations_of_their_own() {
+fn remote_sidecars_are_separate_destinations() {
     let backend =
         |sidecars, others, ready| with_sidecars(remote(1, OtherRegion, &[Up, Up], ready, ready), sidecars, others);
     let of = |backend| selections(&plan(&service(0, 0, vec![backend]), PORT, all_usable));
@@ -340,7 +340,7 @@ fn sidecars_of_another_cluster_are_destinations_of_their_own() {
 }
 
 #[test]
-fn sidecars_are_named_only_where_every_gateway_at_an_address_knows_them() {
+fn sidecars_are_selected_only_if_all_live_gateways_at_the_address_support_it() {
     let backend = with_sidecars(remote(1, OtherRegion, &[Up, Up], 2, 2), 2, 0);
     let shared = |second_reach: Reach| {
         let mut cluster = RemoteCluster::clone(&backend.cluster);
@@ -357,7 +357,7 @@ fn sidecars_are_named_only_where_every_gateway_at_an_address_knows_them() {
 }
 
 #[test]
-fn sidecars_are_reached_through_a_gateway_that_works() {
+fn remote_sidecars_are_reached_only_through_usable_gateways() {
     let backend = with_sidecars(remote(1, OtherRegion, &[Up, Up, Down], 20, 20), 20, 0);
     let gateways = |usable: &dyn Fn(&UpstreamKey) -> bool| -> BTreeSet<SocketAddr> {
         let plan = plan(&service(0, 0, vec![backend.clone()]), PORT, usable);
@@ -372,7 +372,7 @@ fn sidecars_are_reached_through_a_gateway_that_works() {
 }
 
 #[test]
-fn a_service_that_keeps_its_clients_names_few_sidecars() {
+fn service_with_session_affinity_selects_at_most_16_individual_sidecars() {
     let of = |sidecars: u32| {
         let backend = with_sidecars(remote(1, OtherRegion, &[Up], sidecars, sidecars), sidecars.into(), 0);
         let mut service = service(0, 0, vec![backend]);
@@ -383,7 +383,7 @@ fn a_service_that_keeps_its_clients_names_few_sidecars() {
 }
 
 #[test]
-fn keys_are_the_addresses_that_are_dialed() {
+fn upstream_key_is_the_dialed_address() {
     let meshed = endpoint(21, true);
     let plain = Endpoint { sidecar_port: None, ..meshed.clone() };
     assert_eq!(Upstream::Local(meshed).key(PORT), UpstreamKey::Local(([127, 0, 11, 21], 15006).into()));
@@ -409,7 +409,7 @@ fn any_service() -> impl Strategy<Value = Service> {
 
 proptest! {
     #[test]
-    fn shares_are_the_whole_and_levels_are_in_order_and_never_empty(service in any_service(), ejected in 0..12_u8) {
+    fn shares_sum_to_the_total_and_levels_are_sorted_and_non_empty(service in any_service(), ejected in 0..12_u8) {
         let usable = |key: &UpstreamKey| match key {
             UpstreamKey::Local(address) => address.ip() != IpAddr::from([127, 0, 11, ejected]),
             UpstreamKey::Remote(..) => true,
@@ -427,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn more_health_nearby_never_sends_more_away(ready in 0..11_u8, remote_ready in 1..10_u32) {
+    fn more_ready_local_instances_never_reduce_the_local_share(ready in 0..11_u8, remote_ready in 1..10_u32) {
         let local_share = |ready| {
             let plan = plan(&service(ready, 12, vec![remote(1, OtherRegion, &[Up], remote_ready, 10)]), PORT, all_usable);
             plan.levels.iter().find(|level| level.proximity == SameCluster).map_or(0, |level| level.share)

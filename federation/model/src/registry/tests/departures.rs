@@ -16,7 +16,7 @@ fn leave(name: &str) -> Command {
 }
 
 #[test]
-fn a_fenced_cluster_loses_everything_and_its_keys_are_denied() {
+fn fence_removes_exports_revokes_join_tokens_and_denies_keys() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", set("shop/reviews", export([9080])));
     fed.changes("us-west", mint(2, join("us-west")));
@@ -38,7 +38,7 @@ fn a_fenced_cluster_loses_everything_and_its_keys_are_denied() {
 }
 
 #[test]
-fn a_fence_can_be_taken_back_until_the_cluster_joins_anew() {
+fn fence_can_be_undone_until_the_cluster_rejoins() {
     let mut fed = Federated::of_two();
     fed.changes("us-east", fence("us-west"));
     let nodes = fed.registry.departed()[&cluster("us-west")].nodes.clone();
@@ -58,7 +58,7 @@ fn a_fence_can_be_taken_back_until_the_cluster_joins_anew() {
 }
 
 #[test]
-fn only_administrators_act_on_others_and_one_always_remains() {
+fn only_administrators_change_other_clusters_and_the_last_one_must_stay() {
     let mut fed = Federated::of_two();
     fed.joins(2, "eu-central", 3);
     let refusal = || Refusal::NotAdministrator { origin: cluster("us-west") };
@@ -88,7 +88,7 @@ fn only_administrators_act_on_others_and_one_always_remains() {
 }
 
 #[test]
-fn a_cluster_that_left_is_gone_with_its_keys_and_comes_back_only_with_new_ones() {
+fn departed_cluster_loses_its_exports_and_rejoins_only_with_new_keys() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", set("shop/reviews", export([9080])));
     fed.changes("us-west", leave("us-west"));
@@ -100,7 +100,7 @@ fn a_cluster_that_left_is_gone_with_its_keys_and_comes_back_only_with_new_ones()
 }
 
 #[test]
-fn draining_is_noted_with_its_beginning_and_ends_with_the_membership() {
+fn drain_records_its_start_time_and_is_cleared_on_leave() {
     let mut fed = Federated::of_two();
     let drain = |draining| Command::Drain { cluster: cluster("us-west"), draining };
     fed.leaves_as_is("us-west", drain(false));
@@ -116,7 +116,7 @@ fn draining_is_noted_with_its_beginning_and_ends_with_the_membership() {
 }
 
 #[test]
-fn denied_keys_are_forgotten_after_their_last_certificate() {
+fn denied_keys_are_dropped_after_their_last_certificate_expires() {
     let mut fed = Federated::of_two();
     fed.joins(2, "eu-central", 3);
     let ends = UnixMillis(1_000);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_cluster_that_does_much_covers_up_nothing_that_others_did() {
+fn audit_flood_from_one_cluster_evicts_no_records_of_others() {
     let mut fed = Federated::of_two();
     let of_east = |record: &&audit::AuditRecord| {
         record.origin == cluster("us-east")
@@ -30,7 +30,7 @@ fn a_cluster_that_does_much_covers_up_nothing_that_others_did() {
 }
 
 #[test]
-fn a_cluster_cannot_push_denied_keys_out_by_asking_again_and_again() {
+fn repeated_certificate_requests_cannot_evict_other_clusters_denied_keys() {
     let mut fed = Federated::of_two();
     let stolen = fed.joins(2, "eu-central", 3);
     fed.changes("us-east", Command::Fence { cluster: cluster("eu-central"), why: String::new() });

@@ -128,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn a_refusal_changes_nothing_and_a_revision_counts_changes(entries in any_entries()) {
+    fn refused_entry_changes_nothing_and_revision_increments_only_on_change(entries in any_entries()) {
         let mut registry = Registry::default();
         for entry in &entries {
             let before = registry.clone();
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn proposing_again_after_an_unclear_answer_is_safe(entries in any_entries()) {
+    fn applying_an_entry_twice_is_idempotent(entries in any_entries()) {
         let mut registry = Registry::default();
         for entry in &entries {
             let first = registry.apply(entry);
@@ -165,7 +165,7 @@ proptest! {
     }
 
     #[test]
-    fn no_entry_touches_anothers_exports_or_reuses_a_node_id(entries in any_entries()) {
+    fn no_entry_changes_other_clusters_exports_or_reuses_a_node_id(entries in any_entries()) {
         let mut registry = Registry::default();
         let mut highest = 0;
         for entry in &entries {
@@ -202,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn no_key_is_both_trusted_and_denied_and_names_two_gateways(entries in any_entries()) {
+    fn trusted_key_is_never_denied_or_shared_by_two_gateways(entries in any_entries()) {
         let mut registry = Registry::default();
         for entry in &entries {
             let _ = registry.apply(entry);

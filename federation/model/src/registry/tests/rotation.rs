@@ -22,7 +22,7 @@ fn issuer(fed: &Federated) -> Digest {
 }
 
 #[test]
-fn a_rotation_goes_on_only_when_every_gateway_has_done_its_part() {
+fn rotation_advances_only_after_every_gateway_completes_the_phase() {
     let mut fed = Federated::of_two();
     fed.refuses("us-west", start(), Refusal::NotAdministrator { origin: cluster("us-west") });
     fed.changes("us-east", start());
@@ -57,7 +57,7 @@ fn a_rotation_goes_on_only_when_every_gateway_has_done_its_part() {
 }
 
 #[test]
-fn a_gateway_that_is_gone_is_not_waited_for() {
+fn rotation_does_not_wait_for_a_fenced_gateway() {
     let mut fed = Federated::of_two();
     fed.changes("us-east", start());
     fed.changes("us-east", done(1, RotationPhase::Distribute));
@@ -66,7 +66,7 @@ fn a_gateway_that_is_gone_is_not_waited_for() {
 }
 
 #[test]
-fn a_fence_is_not_taken_back_once_another_root_signs() {
+fn unfence_is_refused_once_a_new_root_is_the_issuer() {
     let mut fed = Federated::of_two();
     let unfence = || Command::Unfence { cluster: cluster("us-west") };
     let fence = || Command::Fence { cluster: cluster("us-west"), why: String::new() };
@@ -89,7 +89,7 @@ fn a_fence_is_not_taken_back_once_another_root_signs() {
 }
 
 #[test]
-fn a_rotation_is_given_up_only_before_the_new_root_has_signed() {
+fn rotation_can_be_aborted_only_before_the_new_root_has_signed() {
     let mut fed = Federated::new();
     fed.leaves_as_is("us-east", Command::AbortRotation);
     fed.changes("us-east", start());
@@ -113,7 +113,7 @@ fn a_rotation_is_given_up_only_before_the_new_root_has_signed() {
 }
 
 #[test]
-fn a_root_may_go_offline_and_come_back() {
+fn rotation_switches_between_sealed_and_offline_roots() {
     let mut fed = Federated::new();
     let offline = Root { custody: trust::Custody::Offline, ..fixture::root(NEW, []) };
     fed.changes("us-east", Command::StartRotation { root: offline });
@@ -133,7 +133,7 @@ fn a_root_may_go_offline_and_come_back() {
 }
 
 #[test]
-fn a_root_that_was_replaced_does_not_come_back_while_something_that_it_signed_may_be_valid() {
+fn retired_root_cannot_be_reused_while_its_certificates_may_be_valid() {
     let mut fed = Federated::new();
     let rotate = |fed: &mut Federated, root: u8, key: u8| {
         let advance = |from| Command::AdvanceRotation { root: Digest([root; 32]), from };

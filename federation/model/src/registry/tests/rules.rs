@@ -56,7 +56,7 @@ fn a_rule_limits_the_exporters_of_a_namespace_or_a_service() {
 }
 
 #[test]
-fn a_signature_counts_once_and_for_its_own_cluster() {
+fn entry_signature_must_be_unused_and_from_the_origin_cluster() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", Command::RequireSignatures);
     fed.leaves_as_is("us-east", Command::RequireSignatures);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_join_token_admits_once_and_the_same_key_again() {
+fn join_token_is_single_use_but_idempotent_for_the_same_key() {
     let mut fed = Federated::of_two();
     assert_eq!(fed.registry.clusters().len(), 2);
     // The response was lost: the newcomer retries and gets the same node id, and no second node is created.
@@ -30,7 +30,7 @@ fn a_used_token_does_not_bring_back_a_gateway_that_was_replaced() {
 }
 
 #[test]
-fn every_bad_token_has_its_own_refusal() {
+fn each_kind_of_invalid_token_has_a_distinct_refusal() {
     let mut fed = Federated::new();
     fed.changes("us-east", mint(1, join("us-west")));
     fed.changes("us-east", mint(2, workload("us-east")));
@@ -122,7 +122,7 @@ fn only_owning_cluster_revokes_token_certificates_even_without_record() {
 }
 
 #[test]
-fn a_cluster_has_so_many_tokens_taken_back_and_no_more() {
+fn revocation_list_is_bounded_per_cluster_and_drops_the_oldest() {
     let mut fed = Federated::new();
     let id = |number: u64| TokenId::from_random(number.to_be_bytes());
     for number in 0..=voucher::WITHDRAWN_PER_CLUSTER_MAX as u64 {
@@ -134,7 +134,7 @@ fn a_cluster_has_so_many_tokens_taken_back_and_no_more() {
 }
 
 #[test]
-fn a_workload_token_vouches_many_times_until_it_ends() {
+fn workload_token_is_reusable_until_expired_or_revoked() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", mint(2, workload("us-west")));
     fed.changes("us-west", mint(3, workload("us-west")));
@@ -179,7 +179,7 @@ fn minting_again_is_idempotent_and_another_token_of_the_same_id_conflicts() {
 }
 
 #[test]
-fn tokens_are_limited_and_the_long_expired_make_room() {
+fn token_count_is_limited_and_long_expired_tokens_are_swept() {
     let mut fed = Federated::new();
     let token = Token {
         secret_hash: SECRET,
@@ -210,7 +210,7 @@ fn tokens_are_limited_and_the_long_expired_make_room() {
 }
 
 #[test]
-fn a_token_is_on_record_as_long_as_someone_waits_by_it() {
+fn redeemed_token_is_retained_until_its_gateway_is_certified() {
     let mut fed = Federated::new();
     fed.changes("us-east", mint(1, join("us-west")));
     assert_eq!(fed.apply("us-east", redeem(1, introduction("us-west", 2))), Ok(Outcome::Admitted { node: 2 }));

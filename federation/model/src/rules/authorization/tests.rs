@@ -128,7 +128,7 @@ impl Ask<'_> {
 }
 
 #[test]
-fn a_denial_comes_before_a_permission_and_a_permission_excludes_the_rest() {
+fn deny_overrides_allow_and_an_allow_policy_denies_unmatched_requests() {
     let page = allow(vec![from_principals(&[PAGE])]);
     assert!(Ask::get("/").may(&[]), "no policy is about it");
     assert!(Ask::get("/").may(std::slice::from_ref(&page)));
@@ -250,7 +250,7 @@ fn http_conditions_match_tcp_in_deny_but_not_in_allow() {
 }
 
 #[test]
-fn a_service_that_is_not_known_may_be_any() {
+fn ambiguous_target_service_matches_deny_rules_but_not_allow_rules() {
     let operation = AuthzOperation {
         services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]),
         ..AuthzOperation::default()
@@ -273,7 +273,7 @@ fn a_service_that_is_not_known_may_be_any() {
 }
 
 #[test]
-fn a_denied_path_is_denied_however_it_is_written() {
+fn denied_path_is_denied_in_every_spelling() {
     let rules = [deny(vec![to_paths(&["/admin", "/admin/*"])])];
     for path in [
         "/admin",
@@ -350,7 +350,7 @@ fn deny_rule_matches_every_encoding_of_its_path() {
 }
 
 #[test]
-fn an_exclusion_is_read_against_the_caller_too() {
+fn path_exclusions_fail_closed_for_ambiguous_paths() {
     let not = |texts| to(AuthzOperation { paths: ValueMatch::none_of(paths(texts)), ..AuthzOperation::default() });
     let only_public = [deny(vec![not(&["/public/*"])])];
     assert!(Ask::get("/public/a").may(&only_public) && !Ask::get("/admin").may(&only_public));
@@ -361,7 +361,7 @@ fn an_exclusion_is_read_against_the_caller_too() {
 }
 
 #[test]
-fn a_policy_has_a_size() {
+fn policy_over_the_size_limit_is_rejected() {
     let rule = AuthzRule {
         from: vec![AuthzSource::default()],
         to: vec![AuthzOperation { ports: ValueMatch::any_of([1, 2]), ..AuthzOperation::default() }],
@@ -387,7 +387,7 @@ fn texts(any_of: &[&str], none_of: &[&str]) -> ValueMatch<Pattern> {
 }
 
 #[test]
-fn a_header_that_is_there_twice_admits_only_if_each_reading_does() {
+fn repeated_header_is_admitted_only_if_every_interpretation_is() {
     let check = |headers: &[(&str, &str)], wanted: ValueMatch<Pattern>| {
         let http = Http { method: "GET", path: "/", headers, ..Http::default() };
         outcomes(
@@ -454,7 +454,7 @@ fn an_unknown_address_matches_no_listed_network() {
 }
 
 #[test]
-fn claims_are_compared_text_by_text() {
+fn claim_conditions_match_each_value_of_a_claim() {
     let claims =
         r#"{"iss": "idp", "sub": "ann", "groups": ["dev", "ops"], "scope": "read write", "org": {"name": "shop"}}"#;
     let token = VerifiedJwt::from(serde_json::from_str::<JwtClaim>(claims).expect("claims"));
@@ -486,7 +486,7 @@ fn claims_are_compared_text_by_text() {
 }
 
 #[test]
-fn a_service_is_asked_once_unless_another_policy_denies() {
+fn external_authorizer_is_called_once_unless_another_policy_denies() {
     let authorizer = Arc::new(ExternalAuthorizer {
         service: "auth/checker".parse().expect("valid"),
         port: 9000,

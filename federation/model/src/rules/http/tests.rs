@@ -93,7 +93,7 @@ fn found(routes: &RouteTable, host: &str, asked: &Asked) -> String {
 }
 
 #[test]
-fn the_most_special_host_decides_then_the_most_special_match() {
+fn most_specific_host_wins_and_then_the_most_specific_match() {
     let routes = routes(vec![
         route(&[], vec![rule(vec![Match::default()], to("any"))]),
         route(&["*.example.com"], vec![rule(vec![prefix("/")], to("below"))]),
@@ -138,7 +138,7 @@ fn the_most_special_host_decides_then_the_most_special_match() {
 }
 
 #[test]
-fn a_route_is_for_its_parents_only() {
+fn route_applies_only_to_its_parents() {
     let mut http = route(&["a.example"], vec![rule(vec![Match::default()], to("clear"))]);
     http.parents = vec![public(Some(Scheme::Http))];
     let mut other = route(&["a.example"], vec![rule(vec![exact("/x")], to("other"))]);
@@ -188,7 +188,7 @@ fn a_rewrite_replaces_the_matched_part_of_a_path() {
 }
 
 #[test]
-fn weights_share_requests_out() {
+fn backends_are_picked_in_proportion_to_their_weights() {
     let weighted = |weights: &[u32]| {
         let backend = |(number, weight): (usize, &u32)| {
             RouteBackend::new(format!("shop/b{number}").parse().expect("valid"), 80, *weight)
@@ -296,7 +296,7 @@ proptest! {
 }
 
 #[test]
-fn a_beginning_is_replaced_as_in_istio() {
+fn prefix_rewrite_behaves_as_in_istio() {
     for (start, to, path, expected) in [
         ("/ratings", "/v1/book", "/ratings/7", "/v1/book/7"),
         ("/ratings", "/", "/ratings/7", "/7"),
@@ -316,7 +316,7 @@ fn a_beginning_is_replaced_as_in_istio() {
 }
 
 #[test]
-fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
+fn tls_passthrough_applies_only_to_the_routes_own_hosts() {
     let hosts = |names: &[&str]| names.iter().map(|name| name.parse().expect("valid")).collect::<Vec<HostPattern>>();
     let rules: Arc<[RouteRule]> = Arc::from([RouteRule::new(vec![Match::default()], RouteAction::Forward(Vec::new()))]);
     let route = |names: &[&str]| HttpRoute {

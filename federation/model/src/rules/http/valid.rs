@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_in_the_form_in_which_they_are_compared() {
+    fn non_canonical_paths_and_wildcard_hosts_are_invalid() {
         assert_eq!(path("/a/b"), Ok(()));
         assert_eq!(path("/%61"), Err(Invalid::NotCanonical("/a".to_owned())));
         assert_eq!(path("/a%2f..%2fb"), Err(Invalid::Path(PathError::Ambiguous)));

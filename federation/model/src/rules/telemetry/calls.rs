@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_add_up_to_the_whole() {
+    fn split_call_counts_sum_to_the_original() {
         let whole = CallCounts { count: 17, failed: 3, durations: std::array::from_fn(|bucket| bucket as u32 * 7) };
         for parts in 1..20 {
             let mut sum = CallCounts::default();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_lie_in_the_bucket_that_has_them() {
+    fn quantiles_are_interpolated_within_their_bucket() {
         let mut tally = CallCounts::default();
         assert_eq!(tally.quantile(0.5), None);
         // 90 between 2.5 and 5 ms, 10 above 30 s.

@@ -366,7 +366,7 @@ mod tests {
     };
 
     #[test]
-    fn expressions_hold_as_in_cel() {
+    fn expressions_evaluate_as_in_cel() {
         for (text, expected) in [
             ("response.code >= 400", true),
             ("response.code<500||request.duration>duration('0.5s')", true),
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_named() {
+    fn parse_error_describes_the_unsupported_syntax() {
         let long = "response.code == 1 ||".repeat(60);
         let deep = format!("{}response.code", "!(".repeat(20));
         for (text, reason) in [

@@ -32,7 +32,7 @@ fn losses(script: &str) -> Vec<usize> {
 }
 
 #[test]
-fn routine_work_loses_nothing() {
+fn scaling_and_rollouts_do_not_count_as_lost_instances() {
     for (what, script) in [
         ("growth", "H Huuu 25 HHuu HHHH"),
         ("growth that never ends", "H Huuu 9000 Huuu"),
@@ -51,7 +51,7 @@ fn routine_work_loses_nothing() {
 }
 
 #[test]
-fn a_loss_counts_until_it_is_made_up_for() {
+fn lost_instances_count_until_they_are_replaced() {
     for (what, script, expected) in [
         ("failures", "HHHH Huuu 9000 Huuu HHHH", &[0, 3, 3, 0][..]),
         ("a failure during growth", "HH HHuu Huuu", &[0, 0, 1]),

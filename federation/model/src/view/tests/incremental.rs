@@ -280,7 +280,7 @@ fn at(view: &View, host: u8) -> Vec<String> {
 }
 
 #[test]
-fn the_services_at_an_address_are_found_and_those_that_moved_are_not() {
+fn lookup_of_services_by_address_follows_endpoint_changes() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22)]);
     world.runs("shop/internal", false, &[endpoint(21)]);
@@ -298,7 +298,7 @@ fn the_services_at_an_address_are_found_and_those_that_moved_are_not() {
 }
 
 #[test]
-fn a_service_is_treated_as_its_own_cluster_says() {
+fn traffic_policy_of_a_service_follows_the_local_catalog() {
     let mut world = World::of_three();
     let limits = CircuitBreaker { requests: 1, ..CircuitBreaker::default() };
     world.catalog.traffic.insert(name(1), Arc::new(TrafficPolicy { limits, ..TrafficPolicy::default() }));
@@ -312,7 +312,7 @@ fn a_service_is_treated_as_its_own_cluster_says() {
 }
 
 #[test]
-fn a_service_has_its_routes_and_keeps_its_place_if_they_stay() {
+fn route_change_rebuilds_only_the_affected_services() {
     let mut world = World::of_three();
     let named = route_name;
     world.catalog.routes.insert(named("b"), Arc::new(route_for(&[1, 2], 1)));

@@ -164,7 +164,7 @@ fn guarded() -> View {
 }
 
 #[test]
-fn policies_come_with_the_services_that_they_are_about_or_nobody_is_let_in() {
+fn sidecar_too_old_for_policies_does_not_receive_its_own_instance() {
     let full = guarded();
     let asked = |rules_form| Asked { own_address: Some(OWN_ADDRESS.into()), rules_form, ..asking(&[1]) };
     let received = |form| {

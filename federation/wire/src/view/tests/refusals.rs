@@ -70,7 +70,7 @@ fn a_bad_update_is_refused_with_the_field_that_is_bad() {
 }
 
 #[test]
-fn a_cluster_that_leaves_while_a_service_still_needs_it_is_refused() {
+fn update_that_removes_a_cluster_still_used_by_a_service_is_rejected() {
     let (from, _) = difference(&start(), &two_services(Reach::Up), &asking(&[1]));
     let update = control::Update { clusters: Some(control::Clusters::default()), ..control::Update::default() };
     assert!(matches!(apply(&from, update), Err(WireError::UnknownCluster { .. })));

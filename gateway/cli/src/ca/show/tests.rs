@@ -3,7 +3,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn status_shows_the_roots_and_who_is_missing() {
+fn status_shows_the_roots_and_the_gateways_that_rotation_waits_for() {
     let old = "11".repeat(32);
     let new = "22".repeat(32);
     let keepers = json!([{ "node": 1, "cluster": "us-east", "gateway": "gw-1" }]);

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_names_the_same_files() {
+    fn manual_lists_the_same_crd_files() {
         let manual = include_str!("../../../../../docs/reference/manifests.md");
         assert!(PROJECTS.iter().all(|(.., file)| manual.contains(file)));
     }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_written_in_many_ways() {
+    fn minor_version_is_parsed_from_vendor_version_strings() {
         for (text, expected) in [
             ("v1.33.4", Some(33)),
             ("1.32", Some(32)),

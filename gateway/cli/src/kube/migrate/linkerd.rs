@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_ports_have_ranges() {
+    fn port_lists_support_ranges() {
         assert!([25, 4000, 4005, 4010].iter().all(|port| lists("25, 4000-4010", *port)));
         assert!(![26, 3999, 4011].iter().any(|port| lists("25, 4000-4010,http", *port)));
     }

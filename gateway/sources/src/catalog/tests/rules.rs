@@ -19,7 +19,7 @@ spec:
 }
 
 #[test]
-fn the_limits_of_a_gateway_are_for_requests_from_outside() {
+fn gateway_rate_limits_apply_only_to_ingress_requests() {
     let route = |name: &str| {
         format!(
             "---
@@ -43,7 +43,7 @@ spec:
 }
 
 #[test]
-fn tls_of_external_hosts_is_for_entries_of_the_same_namespace() {
+fn tls_origination_rule_applies_to_service_entries_of_its_namespace() {
     let rule = |namespace: &str| {
         format!(
             "---

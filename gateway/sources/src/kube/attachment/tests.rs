@@ -27,7 +27,7 @@ fn attached(listeners: Value, parent: Value, hostnames: &[&str]) -> Vec<String> 
 }
 
 #[test]
-fn routes_come_to_the_listeners_that_admit_them() {
+fn routes_attach_only_to_listeners_that_allow_them() {
     let all = json!({ "namespaces": { "from": "All" } });
     let http = json!({ "name": "web", "port": 80, "protocol": "HTTP", "allowedRoutes": all });
     let https =
@@ -49,7 +49,7 @@ fn routes_come_to_the_listeners_that_admit_them() {
 }
 
 #[test]
-fn a_route_hears_why_a_gateway_does_not_have_it() {
+fn unattached_route_gets_the_reason() {
     let public = named("shop/public");
     let listener = json!({ "name": "web", "port": 80, "protocol": "HTTP", "hostname": "a.example.com" });
     let gateways = OrdMap::unit(public.clone(), Arc::new(served(&public, json!([listener]))));

@@ -62,7 +62,7 @@ fn reasons(gateways: &Gateways) -> Vec<&str> {
 }
 
 #[test]
-fn gateways_in_files_are_checked_if_they_are_ours() {
+fn gateways_in_files_are_checked_only_for_this_controllers_class() {
     let problems = |kind, class| {
         let spec =
             json!({ "gatewayClassName": class, "listeners": [listener(8080, "HTTP", ""), listener(53, "UDP", "")] });
@@ -167,7 +167,7 @@ fn existing_installation_keeps_its_shared_ingress_address() {
 }
 
 #[test]
-fn listener_sets_need_permission_and_come_after_their_gateway() {
+fn listener_sets_must_be_allowed_and_lose_conflicts_with_their_gateway() {
     let set = |name, listeners: &[Value]| {
         object(
             "ListenerSet",
@@ -191,7 +191,7 @@ fn listener_sets_need_permission_and_come_after_their_gateway() {
 }
 
 #[test]
-fn a_class_counts_if_it_names_this_controller() {
+fn gateway_is_served_only_if_its_class_names_this_controller() {
     let class = |name: &str, controller| {
         object("GatewayClass", &format!("isthmus-system/{name}"), json!({ "controllerName": controller }))
     };
@@ -207,7 +207,7 @@ fn a_class_counts_if_it_names_this_controller() {
 }
 
 #[test]
-fn listeners_that_are_not_served_say_why() {
+fn invalid_listeners_get_a_condition_reason() {
     let with = |protocol: &str, field: &str, value: Value| {
         let mut listener = listener(7443, protocol, "");
         listener[field] = value;
@@ -241,7 +241,7 @@ fn listeners_that_are_not_served_say_why() {
 }
 
 #[test]
-fn other_namespaces_decide_what_a_gateway_has_of_them() {
+fn cross_namespace_certificates_need_a_reference_grant() {
     let mut tls = listener(443, "HTTPS", "");
     tls["tls"] = json!({ "certificateRefs": [{ "name": "wildcard", "namespace": "certificates" }] });
     let authorities = json!([{ "group": "", "kind": "ConfigMap", "name": "clients", "namespace": "certificates" }]);

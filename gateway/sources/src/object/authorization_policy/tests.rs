@@ -37,7 +37,7 @@ fn rules(action: &str, rules: Value) -> (Vec<AuthzRule>, usize) {
 }
 
 #[test]
-fn principals_are_written_as_in_istio() {
+fn principals_are_parsed_in_istio_syntax() {
     for (text, expected) in [
         ("cluster.local/ns/shop/sa/web", "spiffe://us-east.acme.mesh/ns/shop/sa/web"),
         ("us-west.acme.mesh/ns/shop/sa/*", "spiffe://us-west.acme.mesh/ns/shop/sa/*"),
@@ -55,7 +55,7 @@ fn principals_are_written_as_in_istio() {
 }
 
 #[test]
-fn what_is_not_understood_denies_and_never_allows() {
+fn unsupported_rules_fail_closed() {
     for rule in [
         json!({"when": [{"key": "experimental.envoy.filters.a", "values": ["a"]}]}),
         json!({"when": [{"key": "request.headers[a b]", "values": ["a"]}]}),
@@ -88,7 +88,7 @@ fn what_is_not_understood_denies_and_never_allows() {
 }
 
 #[test]
-fn conditions_are_read_by_their_keys() {
+fn when_conditions_are_converted_by_key() {
     let text = |property, text: &str| {
         AuthzCondition::Text(property, ValueMatch::any_of([Pattern::of_texts(text).expect("valid")]))
     };
@@ -128,7 +128,7 @@ fn conditions_are_read_by_their_keys() {
 }
 
 #[test]
-fn a_policy_can_be_about_services_and_gateways() {
+fn policy_can_target_services_and_gateways() {
     let gateway = |name: &str| json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": name});
     let service = json!({"group": "", "kind": "Service", "name": "reviews"});
     let waypoint = json!({"group": "", "kind": "ServiceAccount", "name": "web"});
@@ -147,7 +147,7 @@ fn a_misspelt_field_of_the_specification_is_an_error() {
 }
 
 #[test]
-fn an_action_that_is_not_supported_lets_nobody_in() {
+fn unsupported_action_denies_all_requests() {
     for (spec, action, rules) in [
         (json!({}), AuthzAction::Allow, 0),
         (json!({"rules": [{}]}), AuthzAction::Allow, 1),
@@ -162,7 +162,7 @@ fn an_action_that_is_not_supported_lets_nobody_in() {
 }
 
 #[test]
-fn a_provider_decides_by_its_name() {
+fn custom_action_resolves_its_provider_by_name() {
     let (record, warnings) = read(json!({"action": "CUSTOM", "provider": {"name": "checker"}, "rules": [{}]}));
     assert!(matches!(record.says.action, AuthzAction::Custom(authorizer) if authorizer.port == 9000) && warnings == 0);
 }

@@ -13,7 +13,7 @@ fn read(spec: Value) -> Result<(DestinationRecord, usize), String> {
 }
 
 #[test]
-fn limits_and_outliers_are_those_of_the_rule() {
+fn connection_pool_and_outlier_detection_are_converted() {
     let policy = json!({
         "connectionPool": {"tcp": {"maxConnections": 1}, "http": {"http1MaxPendingRequests": 1, "maxRequestsPerConnection": 1}},
         "outlierDetection": {"consecutive5xxErrors": 1, "interval": "1s", "baseEjectionTime": "3m", "maxEjectionPercent": 100},
@@ -26,7 +26,7 @@ fn limits_and_outliers_are_those_of_the_rule() {
 }
 
 #[test]
-fn a_subset_has_the_policy_of_its_service_and_its_own() {
+fn subset_inherits_the_service_policy_unless_it_overrides_it() {
     let limit =
         |requests: u32| json!({"connectionPool": {"http": {"http2MaxRequests": requests, "maxRetries": requests}}});
     let subsets = json!([{"name": "v1", "labels": {"version": "v1"}}, {"name": "v2", "trafficPolicy": limit(5)}]);
@@ -36,7 +36,7 @@ fn a_subset_has_the_policy_of_its_service_and_its_own() {
 }
 
 #[test]
-fn requests_with_a_value_in_common_stay_together() {
+fn consistent_hash_settings_are_converted_to_affinity() {
     let affinity = |hash: Value| {
         let policy = json!({"loadBalancer": {"consistentHash": hash}});
         read(json!({"host": "a", "trafficPolicy": policy})).expect("valid").0.traffic.affinity
@@ -50,7 +50,7 @@ fn requests_with_a_value_in_common_stay_together() {
 }
 
 #[test]
-fn the_own_region_has_the_successor_that_the_rule_names() {
+fn locality_failover_uses_the_entry_for_the_local_region() {
     let failover = json!([{"from": "r0", "to": "r3"}, {"from": "r1", "to": "r2"}]);
     let policy = json!({"loadBalancer": {"localityLbSetting": {"enabled": true, "failover": failover}}});
     let (record, warnings) = read(json!({"host": "a", "trafficPolicy": policy})).expect("valid");
@@ -58,7 +58,7 @@ fn the_own_region_has_the_successor_that_the_rule_names() {
 }
 
 #[test]
-fn the_own_locality_divides_its_requests_as_the_rule_says() {
+fn locality_distribution_uses_the_entry_for_the_local_zone() {
     let shares = |distribute: Value| {
         let policy = json!({"loadBalancer": {"localityLbSetting": {"distribute": distribute}}});
         read(json!({"host": "a", "trafficPolicy": policy})).map(|(record, _)| record.traffic.shares)
@@ -75,7 +75,7 @@ fn the_own_locality_divides_its_requests_as_the_rule_says() {
 }
 
 #[test]
-fn a_port_has_a_policy_of_its_own_and_nothing_of_the_others() {
+fn port_level_settings_do_not_inherit_the_service_policy() {
     let limit = |requests: u32| json!({"http": {"http2MaxRequests": requests}});
     let ports = json!([{"port": {"number": 443}, "outlierDetection": {"consecutive5xxErrors": 1}}]);
     let policy = json!({"connectionPool": limit(7), "portLevelSettings": ports});
@@ -95,7 +95,7 @@ fn a_port_has_a_policy_of_its_own_and_nothing_of_the_others() {
 }
 
 #[test]
-fn what_cannot_be_followed_is_named() {
+fn unsupported_settings_are_rejected_with_a_reason() {
     for (spec, reason) in [
         (json!({"host": "a", "trafficPolicy": {"loadBalancer": {"simple": "PASSTHROUGH"}}}), "PASSTHROUGH"),
         (json!({"host": "a", "trafficPolicy": {"tunnel": {}}}), "tunnel"),

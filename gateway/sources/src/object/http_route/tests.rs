@@ -21,7 +21,7 @@ fn read(spec: Value) -> (Result<HttpRoute, String>, Vec<String>) {
 }
 
 #[test]
-fn a_route_as_people_write_it() {
+fn typical_http_route_is_converted() {
     let (route, warnings) = read(json!({
         "parentRefs": [{"name": "public", "sectionName": "https"}],
         "hostnames": ["www.example.com", "*.example.org"],
@@ -63,7 +63,7 @@ fn mirror(share: Value) -> Value {
 }
 
 #[test]
-fn copies_go_to_any_number_of_services() {
+fn rule_can_have_several_mirrors_with_their_own_fractions() {
     let filter = |share| mirror(share)["filters"][0].clone();
     let shares = [json!({}), json!({"percent": 5}), json!({"fraction": {"numerator": 1, "denominator": 1000}})];
     let (route, warnings) =
@@ -74,7 +74,7 @@ fn copies_go_to_any_number_of_services() {
 }
 
 #[test]
-fn what_is_not_understood_refuses_the_route() {
+fn unsupported_or_invalid_field_rejects_the_route() {
     let rule = |rule: Value| json!({"rules": [rule]});
     for (spec, expected) in [
         (json!({"hostnames": ["10.0.0.1"]}), "not a host name"),
@@ -142,7 +142,7 @@ fn what_is_not_understood_refuses_the_route() {
 }
 
 #[test]
-fn everything_that_a_rule_can_do_beside_forwarding() {
+fn regex_matches_rewrites_cors_timeouts_and_retries_are_converted() {
     let (route, warnings) = read(json!({
         "rules": [{
             "matches": [{"path": {"type": "RegularExpression", "value": "/v[0-9]+/.*"},
@@ -178,7 +178,7 @@ fn everything_that_a_rule_can_do_beside_forwarding() {
 }
 
 #[test]
-fn a_backend_that_is_not_valid_keeps_its_share() {
+fn invalid_backend_keeps_its_weight() {
     for (backend, expected) in [
         (json!({"name": "a", "port": 80, "weight": 10, "namespace": "Other"}), "backendRefs.namespace"),
         (json!({"name": "a", "weight": 10}), "needs a port"),
@@ -195,7 +195,7 @@ fn a_backend_that_is_not_valid_keeps_its_share() {
 }
 
 #[test]
-fn a_parent_that_is_not_here_is_told() {
+fn unknown_parent_is_ignored_with_a_warning() {
     let parents = json!({"parentRefs": [
         {"name": "other"}, {"kind": "Service", "name": "reviews"}, {"kind": "Bucket", "group": "", "name": "reviews"},
     ]});
@@ -210,7 +210,7 @@ fn a_parent_that_is_not_here_is_told() {
 }
 
 #[test]
-fn services_are_parents_too() {
+fn service_and_service_import_are_valid_parents() {
     let (route, warnings) = read(json!({
         "parentRefs": [
             {"group": "", "kind": "Service", "name": "reviews", "port": 9080},
@@ -232,7 +232,7 @@ fn services_are_parents_too() {
 }
 
 #[test]
-fn what_a_route_for_a_service_cannot_say_refuses_it() {
+fn invalid_parent_or_connect_match_for_a_service_rejects_the_route() {
     let parent = |more: Value| {
         let mut parent = json!({"group": "", "kind": "Service", "name": "reviews"});
         parent.as_object_mut().expect("a mapping").extend(more.as_object().expect("a mapping").clone());
@@ -257,7 +257,7 @@ fn what_a_route_for_a_service_cannot_say_refuses_it() {
 }
 
 #[test]
-fn durations_are_those_of_the_gateway_api() {
+fn durations_are_parsed_in_gateway_api_format() {
     for (text, expected) in [
         ("10s", Some(10_000)),
         ("500ms", Some(500)),
@@ -273,7 +273,7 @@ fn durations_are_those_of_the_gateway_api() {
 }
 
 #[test]
-fn the_methods_of_calls_are_paths() {
+fn grpc_method_matches_are_converted_to_path_matches() {
     let read = |rule: Value| {
         let manifest = json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GRPCRoute",
@@ -313,7 +313,7 @@ fn the_methods_of_calls_are_paths() {
 }
 
 #[test]
-fn connections_go_by_server_name_or_not_at_all() {
+fn tls_route_matches_by_server_name_and_tcp_route_allows_no_matches() {
     let read = |kind: ObjectKind, spec: Value| {
         let manifest = json!({
             "apiVersion": "gateway.networking.k8s.io/v1alpha2", "kind": format!("{kind:?}"),

@@ -30,7 +30,7 @@ fn the_guides_example_splits_requests_between_subsets() {
 }
 
 #[test]
-fn matches_are_read_as_istio_compares_them() {
+fn matches_are_converted_with_istio_semantics() {
     let matched = |spec: Value| {
         let rule = json!({"match": [spec], "route": [{"destination": {"host": "a"}}]});
         let (route, _) = read(json!({"hosts": ["a"], "http": [rule]})).expect("valid");
@@ -49,7 +49,7 @@ fn matches_are_read_as_istio_compares_them() {
 }
 
 #[test]
-fn faults_retries_and_timeouts_are_those_of_the_rule() {
+fn faults_retries_and_timeouts_are_converted() {
     let rule = json!({
         "fault": {"delay": {"fixedDelay": "7s", "percentage": {"value": 50.0}}, "abort": {"httpStatus": 555, "percentage": {"value": 0.1}}},
         "retries": {"attempts": 2, "perTryTimeout": "0.2s", "retryOn": "gateway-error,connect-failure,500"},
@@ -76,7 +76,7 @@ fn faults_retries_and_timeouts_are_those_of_the_rule() {
 }
 
 #[test]
-fn hosts_of_a_gateway_are_those_of_external_clients() {
+fn virtual_service_bound_to_a_gateway_becomes_an_ingress_route() {
     let rule = json!({"redirect": {"uri": "/new", "authority": "b.example"}});
     let (route, warnings) =
         read(json!({"hosts": ["a.example"], "gateways": ["edge/public"], "http": [rule]})).expect("valid");
@@ -88,7 +88,7 @@ fn hosts_of_a_gateway_are_those_of_external_clients() {
 }
 
 #[test]
-fn connections_go_by_port_and_server_name() {
+fn tcp_and_tls_routes_match_by_port_and_server_name() {
     let route = json!([{"destination": {"host": "db", "subset": "v1"}, "weight": 80}, {"destination": {"host": "db"}, "weight": 20}]);
     let tls = json!([{"match": [{"port": 443, "sniHosts": ["db.example.com"]}], "route": route}]);
     let spec = json!({"hosts": ["db"], "tls": tls, "tcp": [{"match": [{"port": 5432}], "route": route}]});
@@ -104,7 +104,7 @@ fn connections_go_by_port_and_server_name() {
 }
 
 #[test]
-fn matches_may_be_for_some_clients_and_ports_only() {
+fn matches_can_be_restricted_by_gateway_port_and_export_to() {
     let rule = |path: &str, gateways: &[&str]| {
         let one = json!({"uri": {"exact": path}, "port": 80, "gateways": gateways});
         json!({"match": [one], "route": [{"destination": {"host": "a"}}]})
@@ -123,7 +123,7 @@ fn matches_may_be_for_some_clients_and_ports_only() {
 }
 
 #[test]
-fn matches_may_be_for_some_workloads_and_paths_changed_by_an_expression() {
+fn source_workload_match_and_regex_rewrite_are_converted() {
     let rule = json!({
         "match": [{"sourceNamespace": "books", "sourceLabels": {"app": "web"}}],
         "rewrite": {"uriRegexRewrite": {"match": "^/old/(.*)", "rewrite": "/new/\\1"}},
@@ -138,7 +138,7 @@ fn matches_may_be_for_some_workloads_and_paths_changed_by_an_expression() {
 }
 
 #[test]
-fn what_cannot_be_followed_is_named() {
+fn unsupported_settings_are_rejected_with_a_reason() {
     let http = |rule: Value| json!({"hosts": ["a"], "http": [rule]});
     for (spec, reason) in [
         (http(json!({"rewrite": {"uriRegexRewrite": {"match": "a", "rewrite": "\\1"}}})), "does not have"),

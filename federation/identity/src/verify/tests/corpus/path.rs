@@ -53,7 +53,7 @@ fn every_bound_of_validity_is_inclusive() {
 }
 
 #[test]
-fn ways_to_write_a_time() {
+fn generalized_time_is_accepted_and_invalid_validity_is_rejected() {
     fn generalized(from: &str, until: &str) -> Vec<u8> {
         sequence(&[tlv(0x18, from.as_bytes()), tlv(0x18, until.as_bytes())])
     }
@@ -115,7 +115,7 @@ fn the_order_of_the_issuers_does_not_matter_but_the_leaf_comes_first() {
 }
 
 #[test]
-fn the_same_name_with_another_key_is_another_issuer() {
+fn issuer_is_matched_by_key_and_not_only_by_name() {
     let chain = Chain::good();
     let leaf = chain.leaf.sign(&EAST_KEY);
     let east = chain.east.sign(&ROOT_KEY);
@@ -132,7 +132,7 @@ fn the_same_name_with_another_key_is_another_issuer() {
 }
 
 #[test]
-fn issuers_that_issue_each_other_lead_nowhere() {
+fn issuer_cycle_fails_with_unknown_root() {
     let chain = Chain::good();
     let mut one = east();
     let mut other = east();

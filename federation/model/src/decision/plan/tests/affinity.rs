@@ -77,7 +77,7 @@ fn assert_near(count: usize, expected: usize) {
 }
 
 #[test]
-fn callers_in_all_clusters_agree() {
+fn callers_in_all_clusters_map_hash_keys_identically() {
     let mut evacuated = shared(3, 500);
     evacuated.steering.evacuated_permille = 300;
     let cases = [
@@ -99,7 +99,7 @@ fn callers_in_all_clusters_agree() {
 }
 
 #[test]
-fn a_new_instance_takes_only_its_part() {
+fn adding_an_instance_moves_only_its_share_of_hash_keys() {
     for (mut exports, part) in [
         (vec![export(16, None)], USERS / 17),
         (vec![export(12, None), export(12, None)], USERS / 25),
@@ -117,14 +117,14 @@ fn a_new_instance_takes_only_its_part() {
 }
 
 #[test]
-fn a_lost_cluster_moves_only_its_own_keys() {
+fn losing_a_cluster_remaps_only_its_own_hash_keys() {
     let before = mapping(OUTSIDER, &[shared(2, 500), shared(2, 300), shared(2, 200)]);
     let after = mapping(OUTSIDER, &[shared(0, 500), shared(2, 300), shared(2, 200)]);
     assert!(before.iter().zip(&after).all(|(before, after)| (before == after) != (before.0 == cluster(1))));
 }
 
 #[test]
-fn keys_follow_shares_priorities_and_locality() {
+fn hash_keys_are_distributed_by_share_priority_and_locality() {
     for (caller, exports, in_second) in [
         (OUTSIDER, [shared(2, 900), shared(8, 100)], USERS / 10),
         (OUTSIDER, [export(2, None), export(6, None)], USERS * 3 / 4),

@@ -81,7 +81,7 @@ fn the_most_specific_match_wins_and_the_name_breaks_ties() {
 }
 
 #[test]
-fn one_parent_without_a_port_is_all_ports() {
+fn parent_without_a_port_applies_to_all_ports() {
     let mut route = for_service(Some(80), vec![rule(vec![Match::default()], to("any"))]);
     route.parents.push(Parent::Service { service: service_name(SERVICE), port: Some(81) });
     let two = table(vec![route.clone()]);
@@ -121,7 +121,7 @@ fn route_that_exceeds_the_size_limit_is_dropped_with_all_later_routes() {
 }
 
 #[test]
-fn clients_of_another_namespace_follow_its_routes() {
+fn consumer_routes_override_producer_routes_for_their_namespace() {
     let port = |port| ServicePort { port, name: None, protocol: AppProtocol::Http };
     let all = |service| vec![rule(vec![Match::default()], to(service))];
     let mut routes = self::all(vec![for_service(None, all("for-all"))]);
@@ -144,7 +144,7 @@ fn clients_of_another_namespace_follow_its_routes() {
 }
 
 #[test]
-fn a_route_may_be_for_some_namespaces_only() {
+fn route_can_be_restricted_to_client_namespaces() {
     let route = |service: &str, clients: Option<&str>| {
         let clients = clients.map(|namespace| Arc::from([namespace.parse().expect("valid")]));
         HttpRoute { clients, ..for_service(None, vec![rule(vec![Match::default()], to(service))]) }
@@ -160,7 +160,7 @@ fn a_route_may_be_for_some_namespaces_only() {
 }
 
 #[test]
-fn connections_follow_the_most_special_name() {
+fn connection_route_with_the_most_specific_server_name_wins() {
     let mut routes = OrdMap::new();
     for (kind, name, port, hosts) in [
         ("TLSRoute", "all", 443, &[][..]),
@@ -193,7 +193,7 @@ fn connections_follow_the_most_special_name() {
 }
 
 #[test]
-fn a_route_may_have_rules_for_connections_too() {
+fn route_can_have_both_http_and_tcp_rules() {
     let connections = vec![ConnectionRule {
         ports: vec![5432],
         hosts: Vec::new(),
@@ -211,7 +211,7 @@ fn a_route_may_have_rules_for_connections_too() {
 }
 
 #[test]
-fn routes_of_two_namespaces_are_no_more_than_a_sidecar_takes() {
+fn merged_consumer_and_producer_routes_stay_within_the_sidecar_limit() {
     let matches = |count| vec![rule(vec![Match::default(); count], to("any"))];
     let ports: Vec<_> = (1..=40).map(|port| ServicePort { port, name: None, protocol: AppProtocol::Http }).collect();
     for (of_all, expected) in [(300, vec![1, 32, 7]), (400, vec![1])] {
@@ -226,7 +226,7 @@ fn routes_of_two_namespaces_are_no_more_than_a_sidecar_takes() {
 }
 
 #[test]
-fn a_parent_reads_as_it_is_written() {
+fn parent_round_trips_through_json() {
     let text = r#"[{"gateway":"public","section":"http"},{"service":"shop/reviews","port":80}]"#;
     let parents: Vec<Parent> = serde_json::from_str(text).expect("parents");
     let service = Parent::Service { service: service_name(SERVICE), port: Some(80) };
@@ -236,7 +236,7 @@ fn a_parent_reads_as_it_is_written() {
 
 proptest! {
     #[test]
-    fn following_changes_comes_to_the_same_as_beginning_anew(
+    fn incremental_route_updates_equal_a_full_rebuild(
         steps in prop::collection::vec((0..4_usize, prop::option::of((prop::option::of(80..82_u16), 0..3_usize))), 0..12),
     ) {
         let mut catalog = OrdMap::new();

@@ -224,7 +224,7 @@ fn workloads_that_a_label_cannot_move_are_named() {
 }
 
 #[test]
-fn what_linkerd_writes_by_itself_needs_no_replacement() {
+fn objects_and_annotations_generated_by_linkerd_need_no_replacement() {
     let mut database = pod("shop", "mysql", &json!({ "name": "linkerd-proxy" }));
     database["metadata"]["annotations"] = json!({ "config.linkerd.io/opaque-ports": "3306,6379" });
     let mut own = object("policy.linkerd.io/v1beta3", "Server", "linkerd-viz", &json!({}));

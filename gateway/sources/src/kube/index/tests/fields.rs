@@ -111,7 +111,7 @@ impl Examples {
 }
 
 #[test]
-fn every_field_is_followed_or_reported_or_has_no_effect_by_its_nature() {
+fn every_schema_field_is_supported_reported_or_known_to_have_no_effect() {
     let examples: Examples = serde_saphyr::from_str(include_str!("fields/examples.yaml")).expect("valid");
     let mut kind = "";
     let mut wrong = Vec::new();

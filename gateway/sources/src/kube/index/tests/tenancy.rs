@@ -86,13 +86,13 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
 }
 
 #[test]
-fn every_kind_that_is_read_is_tried() {
+fn fixture_covers_every_catalog_kind() {
     let tried: BTreeSet<ObjectKind> = objects(OTHER).iter().filter_map(kind_of).collect();
     assert_eq!(tried, CATALOG_KINDS.iter().map(|(.., kind)| *kind).collect(), "add the kind to other.yaml");
 }
 
 #[test]
-fn no_object_of_another_namespace_changes_anything() {
+fn object_in_one_namespace_does_not_affect_another() {
     let alone = [false, true].map(|has_gateways| of_shop(("other", &[]), has_gateways));
     // Without their Service, many objects would select nothing.
     let (with_service, all): (Vec<Value>, Vec<Value>) =
@@ -110,7 +110,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn neither_do_several_together(written in subsequence(objects(OTHER), 1..=objects(OTHER).len()), has_gateways: bool) {
+    fn combined_objects_in_one_namespace_do_not_affect_another(written in subsequence(objects(OTHER), 1..=objects(OTHER).len()), has_gateways: bool) {
         prop_assert_eq!(of_shop(("other", &written), has_gateways), of_shop(("other", &[]), has_gateways));
     }
 }
