@@ -233,6 +233,25 @@ async fn sign_of_life_allows_one_attempt_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn first_success_after_a_lasting_refusal_allows_one_attempt_to_every_peer() {
+    const PEERS: usize = 12;
+    let (network, _) = Network::new(Server::Foreign);
+    network.fail_for(MINUTE, PEERS).await;
+    *network.server.lock() = Server::Accepts;
+    network.dialer.link(&peer(1)).wake();
+    assert!(network.is_reached().await);
+
+    *network.server.lock() = Server::Foreign;
+    network.dialed.lock().clear();
+    for number in (2..=PEERS).chain(2..=PEERS) {
+        ping(network.dialer.channel(&peer(number))).await.expect_err("foreign");
+    }
+    let dialed = network.dialed.lock().clone();
+    assert_eq!(BTreeSet::from_iter(&dialed).len(), PEERS - 1);
+    assert!(dialed.len() <= PEERS, "one more may have had its turn: {dialed:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn refusal_at_one_address_does_not_delay_another_route() {
     let (network, connect) = Network::new(Server::Foreign);
     network.fail_for(MINUTE, 1).await;

@@ -256,7 +256,8 @@ impl MembershipChecker<'_> {
             Err(InquiryError::Unanswered(status)) if is_foreign(status) => {
                 refusals.record_refusal(&target, &root_cause(status));
             }
-            _ => refusals.clear(&target),
+            Err(_) => refusals.clear(&target),
+            Ok(_) => refusals.record_success(&target),
         }
         reached
     }

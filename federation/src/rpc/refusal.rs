@@ -192,6 +192,17 @@ impl Refusals {
         self.0.lock().targets.remove(target);
     }
 
+    /// Records that `target` has accepted this gateway. If it had kept refusing, every other target gets an attempt too,
+    /// because the cause may have been a shared one, such as a firewall that inspects TLS.
+    pub(crate) fn record_success(&self, target: &Target) {
+        let mut table = self.0.lock();
+        if table.targets.remove(target).is_some_and(|refused| refused.is_lasting) {
+            for refused in table.targets.values_mut() {
+                refused.has_sign_of_life = true;
+            }
+        }
+    }
+
     /// Records that `peer` has accepted this gateway's certificate.
     pub(crate) fn record_accepting(&self, peer: &GatewayKey) {
         self.0.lock().record_accepting(peer);
@@ -261,7 +272,7 @@ pub(super) struct UnconfirmedStream<S> {
 impl<S> UnconfirmedStream<S> {
     fn record_acceptance(&mut self) {
         let Some((refusals, target)) = self.unconfirmed.take() else { return };
-        refusals.clear(&target);
+        refusals.record_success(&target);
         if let Some(peer) = target.peer() {
             refusals.record_accepting(peer);
         }
