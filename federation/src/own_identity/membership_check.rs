@@ -42,6 +42,9 @@ use crate::rpc::route::Connect;
 
 /// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
 const HOSTS_PER_ROUND: usize = 8;
+/// While one member keeps refusing an expired gateway, another one is asked too in one of so many rounds. Otherwise a
+/// single faulty member could keep it out.
+const ROUNDS_PER_SECOND_OPINION: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between rounds of membership checks. It grows, because all gateways run these checks when the quorum is
@@ -180,6 +183,12 @@ impl MembershipChecker<'_> {
         refused_by: &mut Option<JoinEndpoint>,
     ) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
+        let wants_second_opinion = refused_by.is_some() && round.is_multiple_of(ROUNDS_PER_SECOND_OPINION);
+        if wants_second_opinion && self.is_expired() && self.renew_via_next_member(&registry, round).await {
+            *refused_by = None;
+            return (None, None);
+        }
+
         let endpoints = match refused_by.take() {
             Some(endpoint) => vec![endpoint],
             None => self.endpoints_of_round(&registry, round),
@@ -222,6 +231,17 @@ impl MembershipChecker<'_> {
             }
         }
         (refusal, is_lapsed.then(|| format!("it has tried [{}]", Vec::from_iter(failures).join(", "))))
+    }
+
+    /// Asks one member for certificates, another one each time. Returns whether it has issued them.
+    async fn renew_via_next_member(&self, registry: &Arc<Registry>, round: usize) -> bool {
+        let endpoints = self.endpoints_of_round(registry, 0);
+        let turn = round / ROUNDS_PER_SECOND_OPINION % endpoints.len().max(1);
+        let Some(endpoint) = endpoints.get(turn) else { return false };
+        match self.query_unless_foreign(registry, endpoint).await {
+            Ok(contact) => self.renew_certificates_via(registry, contact).await.is_ok(),
+            Err(_) => false,
+        }
     }
 
     fn is_expired(&self) -> bool {
