@@ -1,4 +1,4 @@
-//! The balancer of one service: calls cached locality plans, and the choice of a destination within them.
+//! The balancer of one service: its cached locality plans, and the choice of a destination within them.
 
 mod affinity;
 mod ejection;
@@ -35,7 +35,7 @@ use super::load::UpstreamState;
 use crate::comparisons::{Comparisons, SharedComparison};
 use crate::metrics::Metrics;
 
-/// The maximum number of remote sidecars per level that one data plane calls, each over calls own session. If there are
+/// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
 /// more, each data plane uses a different subset.
 pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
 /// The number of destinations tracked per service at which those that are in no plan are dropped.
@@ -108,7 +108,7 @@ impl PortBalancer {
         &self.permits
     }
 
-    /// Lists the ejected destinations, each with calls remaining ejection time.
+    /// Lists the ejected destinations, each with its remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let mut ejections = Vec::new();
         for target in self.targets.lock().values() {

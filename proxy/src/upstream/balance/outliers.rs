@@ -10,7 +10,7 @@
 //! | on trial | a response begins | on probation: all requests |
 //! | on trial or probation | a response ends well | healthy, history forgotten |
 //! | on probation | failure | as on trial |
-//! | healthy | another destination answers calls that are abandoned here ([`hangs`](super::hangs)) | ejected for 10 s at ejection_min |
+//! | healthy | another destination answers calls that are abandoned here ([`hangs`](super::hangs)) | ejected for 10 s at least |
 //! | on trial after that | the call is abandoned | ejected, twice as long as the last time |
 //! | ejected for that | response | healthy |
 //!
