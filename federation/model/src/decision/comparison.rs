@@ -201,12 +201,9 @@ impl Comparison {
     /// Returns the shift that takes the next call for `group`. If traffic is shifted to several clusters, each share
     /// applies to the calls that the earlier shifts did not take.
     fn offer_call_to_shifts(&mut self, group: &Group, random: f64) -> Option<&Shift> {
-        for shift in &mut self.shifts {
-            if shift.suspect == *group && shift.takes_next_call(random) {
-                return Some(shift);
-            }
-        }
-        None
+        let mut shifts = self.shifts.iter_mut();
+        let taker = shifts.position(|shift| shift.suspect == *group && shift.takes_next_call(random))?;
+        self.shifts.get(taker)
     }
 
     /// Records one of this caller's calls.
