@@ -59,8 +59,8 @@ impl<K: Clone + Ord, T: PartialEq> PlannedTasks<K, T> {
 pub(super) async fn wait_for_interval(interval: &mut watch::Receiver<Duration>) {
     let began = Instant::now();
     loop {
-        let end = began + *interval.borrow_and_update();
-        if !matches!(timeout_at(end, interval.changed()).await, Ok(Ok(()))) {
+        let length = *interval.borrow_and_update();
+        if !matches!(timeout_at(began + length, interval.changed()).await, Ok(Ok(()))) {
             return;
         }
     }

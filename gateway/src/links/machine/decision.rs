@@ -23,7 +23,7 @@ use super::hops::ProbeContext;
 use super::hub_reports::grace_period;
 use super::liveness::TableChange;
 use super::peer::LinkedPeer;
-use super::state::PeerState;
+use super::state::PeerLinkState;
 use super::{LinkInputs, LinkMachine, MemberContacts, replace_if_changed};
 
 /// The most passes of one decision. A new watch takes three: it is chosen, gets a path, and is confirmed.
@@ -334,11 +334,11 @@ impl LinkMachine {
 /// probes would replace its fallbacks.
 fn path_verdict(peer: &LinkedPeer, deadlines: &mut Deadlines) -> Option<Reach> {
     match (peer.state, &peer.watch) {
-        (PeerState::Verifying, Some(watch)) if peer.route.is_assumed() => {
+        (PeerLinkState::Verifying, Some(watch)) if peer.route.is_assumed() => {
             let travel = peer.round_trip.median().unwrap_or_default() * ROUND_TRIPS_PER_CALL;
             deadlines.has_passed(watch.since + DIRECT_TRIAL_TIMEOUT + travel).then_some(Reach::Down)
         }
-        (PeerState::Verifying, _) => Some(Reach::Unknown),
+        (PeerLinkState::Verifying, _) => Some(Reach::Unknown),
         (state, _) => Some(state.reach()),
     }
 }

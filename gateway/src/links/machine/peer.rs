@@ -1,4 +1,4 @@
-//! One peer: applies stream events and deadlines to its [`PeerState`], and updates its entry in the table.
+//! One peer: applies stream events and deadlines to its [`PeerLinkState`], and updates its entry in the table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use super::hops::{Dialability, Hops};
 use super::hub_reports::{HubReports, HubSummary};
 use super::liveness::{HealthRecords, StreamWatch, TableChange};
 use super::route::PeerRoute;
-use super::state::{PeerSignal, PeerState};
+use super::state::{PeerLinkState, PeerSignal};
 use super::{LinkSample, StreamEvent, StreamKey};
 
 pub(super) struct LinkedPeer {
     pub(super) id: NodeId,
     pub(super) contact: Arc<Contact>,
-    pub(super) state: PeerState,
+    pub(super) state: PeerLinkState,
     /// Present in the watched states.
     pub(super) watch: Option<StreamWatch>,
     /// The summary that the table has, in the state `Reported`.
@@ -45,7 +45,7 @@ impl LinkedPeer {
         Self {
             id,
             contact: Arc::new(contact.clone()),
-            state: PeerState::Unknown,
+            state: PeerLinkState::Unknown,
             watch: None,
             summary: None,
             heard_at: None,
@@ -220,8 +220,8 @@ impl LinkedPeer {
     pub(super) fn overdue_at(&self) -> Option<Instant> {
         let watch = self.watch.as_ref()?;
         match self.state {
-            PeerState::Retrying => None,
-            PeerState::Verifying => {
+            PeerLinkState::Retrying => None,
+            PeerLinkState::Verifying => {
                 let unmeasured = if self.route.is_relayed() { RELAYED_ROUND_TRIP_DEFAULT } else { Duration::ZERO };
                 Some(watch.overdue_at(self.round_trip, unmeasured) + RELAY_FALLBACK_ALLOWANCE)
             }
@@ -232,7 +232,7 @@ impl LinkedPeer {
     /// Marks the peer down if its report is overdue, and returns whether it did.
     pub(super) fn check_deadline(&mut self, records: &mut HealthRecords, deadlines: &mut Deadlines) -> bool {
         let why = match self.state {
-            PeerState::Streaming => "the peer's health reports stopped",
+            PeerLinkState::Streaming => "the peer's health reports stopped",
             _ => "health request timed out",
         };
         self.overdue_at().is_some_and(|at| deadlines.has_passed(at))

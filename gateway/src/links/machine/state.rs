@@ -3,7 +3,7 @@
 use isthmus_model::health::Reach;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PeerState {
+pub(super) enum PeerLinkState {
     /// Not watched, and no hub has a summary.
     Unknown,
     /// Not watched, and a hub has a valid summary.
@@ -40,10 +40,10 @@ pub(super) enum PeerSignal {
     Failure,
 }
 
-impl PeerState {
+impl PeerLinkState {
     pub(super) fn after(self, signal: PeerSignal) -> Self {
+        use PeerLinkState::{Connecting, Down, Reconnecting, Reported, Retrying, Streaming, Unknown, Verifying};
         use PeerSignal::{EarlyFailure, Failure, Interruption, NoSummary, Report, Summary, Watch};
-        use PeerState::{Connecting, Down, Reconnecting, Reported, Retrying, Streaming, Unknown, Verifying};
 
         match (self, signal) {
             (Unknown, Watch) => Connecting,
@@ -76,15 +76,15 @@ impl PeerState {
 
 #[cfg(test)]
 mod tests {
+    use super::PeerLinkState::{Connecting, Down, Reconnecting, Reported, Retrying, Streaming, Unknown, Verifying};
     use super::PeerSignal::{EarlyFailure, Failure, Interruption, NoSummary, Report, Summary, Watch};
-    use super::PeerState::{Connecting, Down, Reconnecting, Reported, Retrying, Streaming, Unknown, Verifying};
     use super::*;
 
     #[rustfmt::skip]
     const SIGNALS: [PeerSignal; 7] =
                        [Watch,        Summary,  NoSummary, Report,    Interruption, EarlyFailure, Failure];
     #[rustfmt::skip]
-    const TRANSITIONS: [(PeerState, [PeerState; 7]); 8] = [
+    const TRANSITIONS: [(PeerLinkState, [PeerLinkState; 7]); 8] = [
         (Unknown,      [Connecting,   Reported, Unknown,   Unknown,   Unknown,      Unknown,      Unknown]),
         (Reported,     [Verifying,    Reported, Unknown,   Reported,  Reported,     Reported,     Reported]),
         (Down,         [Retrying,     Reported, Down,      Down,      Down,         Down,         Down]),

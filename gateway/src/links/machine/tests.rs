@@ -17,7 +17,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_wire::health::summary;
 use isthmus_wire::peer::{self, HealthUpdate};
 
-use super::state::PeerState;
+use super::state::PeerLinkState;
 use super::*;
 
 const HUBS: [NodeId; 2] = [1, 2];
@@ -161,7 +161,7 @@ impl Harness {
     }
 
     /// Returns a peer's state, after checking that the table agrees with it.
-    fn state_of(&self, peer: NodeId) -> PeerState {
+    fn state_of(&self, peer: NodeId) -> PeerLinkState {
         let state = self.machine.peers[&peer].state;
         let health = &self.machine.table()[&peer];
         assert_eq!((health.reach, health.has_health_stream()), (state.reach(), state.has_health_stream()));
@@ -181,7 +181,7 @@ fn idle_gateway_watches_only_its_hubs_and_heartbeats_cause_no_work() {
     let mut harness = Harness::start(true);
     assert_eq!(Vec::from_iter(harness.plan.streams.keys().map(|key| key.peer)), HUBS);
     assert!(harness.plan.probes.is_empty() && harness.plan.streams.values().all(|terms| !terms.watch.is_fast));
-    assert_eq!(harness.state_of(GUEST), PeerState::Reported);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Reported);
 
     harness.machine.take_changes();
     harness.decisions = 0;
@@ -208,17 +208,17 @@ fn called_peer_is_down_exactly_when_its_report_is_overdue_and_up_at_the_next_one
     harness.set_calls_to_guest(true);
     harness.send(GUEST, StreamEvent::Report(Box::new(up())));
     harness.run_for(FAST_TIMEOUT - MILLISECOND);
-    assert_eq!(harness.state_of(GUEST), PeerState::Streaming);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Streaming);
     harness.run_for(MILLISECOND);
-    assert_eq!(harness.state_of(GUEST), PeerState::Retrying);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Retrying);
 
     harness.send(GUEST, StreamEvent::Report(Box::new(up())));
-    assert_eq!(harness.state_of(GUEST), PeerState::Streaming);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Streaming);
 }
 
 #[test]
 fn new_terms_shorten_the_wait_for_a_quiet_peer_only_until_it_accepts_them() {
-    for (accepts, state) in [(true, PeerState::Streaming), (false, PeerState::Retrying)] {
+    for (accepts, state) in [(true, PeerLinkState::Streaming), (false, PeerLinkState::Retrying)] {
         let mut harness = Harness::start(true);
         harness.hubs.remove(&1);
         harness.send(1, StreamEvent::Tuning);
@@ -255,9 +255,9 @@ fn attempt_after_an_early_failure_gets_the_whole_time() {
     harness.fail(GUEST);
 
     harness.run_for(RELAY_FALLBACK_ALLOWANCE + FAST_TIMEOUT - MILLISECOND);
-    assert_eq!(harness.state_of(GUEST), PeerState::Verifying);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Verifying);
     harness.run_for(MILLISECOND);
-    assert_eq!(harness.state_of(GUEST), PeerState::Retrying);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Retrying);
 }
 
 #[test]
@@ -266,9 +266,9 @@ fn broken_stream_marks_its_peer_down_only_if_it_cannot_be_reopened() {
     harness.hubs.remove(&1);
     harness.send(1, StreamEvent::Broken);
     harness.run_for(MOMENT);
-    assert_eq!(harness.state_of(1), PeerState::Reconnecting);
+    assert_eq!(harness.state_of(1), PeerLinkState::Reconnecting);
     harness.fail(1);
-    assert_eq!(harness.state_of(1), PeerState::Retrying);
+    assert_eq!(harness.state_of(1), PeerLinkState::Retrying);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn blocked_direct_path_keeps_its_fallbacks_and_moves_to_a_relay_while_the_peer_s
     assert_eq!(harness.plan.targets[&GUEST].fallbacks.len(), HUBS.len());
 
     harness.run_for(2 * MOMENT);
-    assert_eq!((harness.relay_to_guest(), harness.state_of(GUEST)), (Some(1), PeerState::Verifying));
+    assert_eq!((harness.relay_to_guest(), harness.state_of(GUEST)), (Some(1), PeerLinkState::Verifying));
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn late_failure_of_an_ended_stream_is_ignored() {
 
     let failure = StreamEvent::Failed { why: "cancelled".to_owned(), is_foreign: false };
     harness.machine.handle(LinkEvent::Stream(ended, failure), harness.now);
-    assert_eq!(harness.state_of(GUEST), PeerState::Streaming);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Streaming);
 }
 
 #[test]
@@ -319,11 +319,11 @@ fn peer_that_the_hubs_lose_is_asked_before_it_is_down_and_gets_the_voters_versio
     let mut harness = Harness::start(true);
     harness.hubs.values_mut().for_each(|report| report.connected.clear());
     harness.run_for(MOMENT);
-    assert_eq!(harness.state_of(GUEST), PeerState::Unknown);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Unknown);
     harness.run_for(Duration::from_secs(1));
-    assert_eq!(harness.state_of(GUEST), PeerState::Connecting);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Connecting);
     harness.fail(GUEST);
-    assert_eq!(harness.state_of(GUEST), PeerState::Retrying);
+    assert_eq!(harness.state_of(GUEST), PeerLinkState::Retrying);
 
     harness.inputs.protocols.insert(GUEST, ProtocolReport { protocol: 6, at: UnixMillis(1) });
     harness.run_for(MOMENT);
