@@ -135,7 +135,7 @@ async fn stay_idle(topology: &Topology) {
 
     for ((guest, before), after) in GUESTS.into_iter().zip(before).zip(messages()) {
         let per_minute = (after - before) * 60 / COUNTED_DURATION.as_secs() as usize;
-        let is_forgetful = topology.has_forgetful_nat(guest);
+        let is_forgetful = topology.oracle().behind_forgetful_nat.contains(&guest);
         topology.log(format!("idle guest {guest} has {per_minute} messages a minute; forgetful NAT: {is_forgetful}"));
         if per_minute > if is_forgetful { IDLE_MESSAGES_BEHIND_FORGETFUL_NAT_MAX } else { IDLE_MESSAGES_MAX } {
             topology.oracle().violate(format!("idle guest {guest} has {per_minute} messages a minute"));

@@ -19,6 +19,9 @@ pub(super) const FIND_WITHIN: Duration = Duration::from_secs(25);
 const VOTER_LOST_WITHIN: Duration = Duration::from_millis(2_500);
 const LOST_WITHIN: Duration = Duration::from_secs(35);
 
+/// The time in which a new watch adapts its heartbeat to a NAT that forgets flows sooner. Any fault can start watches.
+const NAT_ADAPTATION_TIME: Duration = Duration::from_secs(90);
+
 /// Two gateways, the lower id first.
 type Link = (NodeId, NodeId);
 
@@ -31,6 +34,8 @@ pub(super) struct Oracle {
     began: Option<Instant>,
     /// The directions in which no connection can ever be opened.
     undialable: BTreeSet<(NodeId, NodeId)>,
+    /// The gateways whose NAT forgets a flow between two usual heartbeats.
+    pub(super) behind_forgetful_nat: BTreeSet<NodeId>,
     /// The time from which each link counts as working.
     stable_from: BTreeMap<Link, Instant>,
     /// The time in which each gateway last sent nothing.
@@ -80,9 +85,19 @@ impl Oracle {
         self.silences.insert(node, Instant::now()..Instant::now() + outage);
     }
 
-    /// The time from which all links have worked for [`FIND_WITHIN`].
+    fn last_disturbance(&self) -> Instant {
+        *self.stable_from.values().max().expect("every start disturbs links")
+    }
+
+    /// The time from which every path has settled.
     pub(super) fn calm_from(&self) -> Instant {
-        *self.stable_from.values().max().expect("every start disturbs links") + FIND_WITHIN
+        let has_forgetful_nat = !self.behind_forgetful_nat.is_empty();
+        self.last_disturbance() + if has_forgetful_nat { NAT_ADAPTATION_TIME } else { FIND_WITHIN }
+    }
+
+    fn have_heartbeats_adapted(&self, one: NodeId, other: NodeId) -> bool {
+        let has_forgetful_nat = [one, other].iter().any(|node| self.behind_forgetful_nat.contains(node));
+        !has_forgetful_nat || self.last_disturbance().elapsed() >= NAT_ADAPTATION_TIME
     }
 
     fn stable_for(&self, one: NodeId, other: NodeId) -> Duration {
@@ -100,11 +115,11 @@ impl Oracle {
     /// Whether every path that `from` may be using has worked for so long that it must have been found.
     pub(super) fn has_settled_path(&self, from: NodeId, to: NodeId) -> bool {
         let has_direct_path = self.can_dial(from, to) && self.stable_for(from, to) > FIND_WITHIN;
-        has_direct_path || self.have_all_paths_settled(from, to)
+        (has_direct_path && self.have_heartbeats_adapted(from, to)) || self.have_all_paths_settled(from, to)
     }
 
     fn have_all_paths_settled(&self, from: NodeId, to: NodeId) -> bool {
-        self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
+        self.have_heartbeats_adapted(from, to) && self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
     }
 
     /// Whether `peer` has been silent for so long that `observer` must have noticed.

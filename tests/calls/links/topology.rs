@@ -36,8 +36,6 @@ pub(super) const ALL: [NodeId; 7] = [1, 2, 3, 4, 5, 6, 7];
 
 /// The times for which NATs keep an idle flow, in seconds.
 const NAT_TIMEOUTS_SECS: [u64; 4] = [8, 30, 30, 300];
-/// The time in which gateways adapt their heartbeats to a NAT that forgets flows sooner than [`QUIET_HEARTBEAT`].
-const NAT_ADAPTATION_TIME: Duration = Duration::from_secs(90);
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 const CALL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a table is judged while it does not change.
@@ -56,7 +54,6 @@ pub(super) struct GatewayProcess {
 pub(super) struct Topology {
     pub(super) network: Network,
     sites: Sites,
-    nats: BTreeMap<NodeId, Nat>,
     processes: Mutex<BTreeMap<NodeId, GatewayProcess>>,
     /// Each caller and callee, once for each [`Demand`].
     demands: Mutex<Vec<(NodeId, NodeId)>>,
@@ -140,16 +137,18 @@ impl Topology {
         let topology = Arc::new(Self {
             network,
             sites,
-            nats,
             processes: Mutex::default(),
             demands: Mutex::default(),
             oracle: Mutex::default(),
         });
-        for (&guest, &nat) in &topology.nats {
+        for (guest, nat) in nats {
             let Nat { idle_timeout, resets } = nat;
             let has_address = !unadvertised.contains(&guest);
             topology.log(format!("{guest} is behind NAT: {idle_timeout:?}, resets: {resets}, address: {has_address}"));
             topology.network.add_nat(guest as u8, nat);
+            if idle_timeout < QUIET_HEARTBEAT {
+                topology.oracle().behind_forgetful_nat.insert(guest);
+            }
             for other in ALL.into_iter().filter(|other| *other != guest) {
                 topology.network.add_firewall(other as u8, guest as u8);
                 topology.oracle().forbid_dialing(other, guest);
@@ -171,10 +170,6 @@ impl Topology {
 
     pub(super) fn gateway(&self, node: NodeId) -> GatewayProcess {
         self.processes.lock()[&node].clone()
-    }
-
-    pub(super) fn has_forgetful_nat(&self, node: NodeId) -> bool {
-        self.nats.get(&node).is_some_and(|nat| nat.idle_timeout < QUIET_HEARTBEAT)
     }
 
     /// Waits until every path must have been found.
@@ -214,11 +209,6 @@ impl Topology {
     fn launch(self: &Arc<Self>, node: NodeId, address: IpAddr) {
         self.log(format!("{node} starts"));
         self.oracle().disturb_gateway(node, Duration::ZERO);
-        for other in ALL.into_iter().filter(|other| *other != node) {
-            if self.has_forgetful_nat(node) || self.has_forgetful_nat(other) {
-                self.oracle().disturb_link(node, other, NAT_ADAPTATION_TIME);
-            }
-        }
         let recorded = self.sites.registry().nodes()[&node].east_west;
         if recorded != NO_ADDRESS && recorded.ip() != address {
             self.sites.update_address(node, address);
