@@ -36,9 +36,11 @@ const IDLE_MESSAGES_BEHIND_FORGETFUL_NAT_MAX: usize = 160;
 /// The time in which a restarted hub relays to its guests again, plus so many round trips.
 const REATTACH_WITHIN: (Duration, u32) = (Duration::from_secs(2), 12);
 /// How long a guest's connections are refused when it is first called.
-const REFUSAL_DURATION: Duration = Duration::from_millis(700);
-/// The time in which a first call succeeds, and its destination is watched, plus so many round trips.
-const FIRST_CALL_WITHIN: (Duration, u32) = (Duration::from_millis(1_200), 9);
+const REFUSAL_DURATION: Duration = Duration::from_millis(1_500);
+/// The time in which a first call succeeds and its destination is watched, plus so many round trips: past a firewall,
+/// and past refused connections.
+const DETOUR_WITHIN: (Duration, u32) = (Duration::from_millis(1_200), 9);
+const DIAL_BACK_WITHIN: (Duration, u32) = (Duration::from_millis(2_200), 9);
 
 fn run(seed: u64) -> Oracle {
     Network::run(seed, async |network| {
@@ -80,14 +82,15 @@ async fn storm(topology: &Arc<Topology>) {
 /// Calls an idle guest. Unless a voter dials it, the call meets an obstacle that no gateway has noticed yet.
 async fn call_for_the_first_time(topology: &Arc<Topology>) {
     let (caller, callee) = random_pair(topology, &GUESTS);
-    if !topology.oracle().can_dial(caller, callee) {
+    let needs_dial_back = !topology.oracle().can_dial(caller, callee);
+    if needs_dial_back {
         topology.log(format!("connections from {callee} are refused for a moment"));
         topology.network.refuse_connections_from(callee as u8, Instant::now() + REFUSAL_DURATION);
     } else if GUESTS.contains(&caller) {
         topology.add_firewall(caller, callee);
     }
 
-    let within = allow(topology, FIRST_CALL_WITHIN);
+    let within = allow(topology, if needs_dial_back { DIAL_BACK_WITHIN } else { DETOUR_WITHIN });
     let began = Instant::now();
     let _demand = topology.add_demand(caller, callee);
     let mut peers = topology.gateway(caller).peers;
