@@ -2,7 +2,7 @@
 //!
 //! Peers reject an expired or denied certificate in the TLS handshake without giving a reason. The gateway therefore
 //! asks at their join endpoint: at startup, and while it has no contact with a quorum. Once a member has
-//! refused it, only that member is asked, for as long as it answers.
+//! refused it, the gateway queries that member alone while it answers. An expired gateway also tries others at times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,8 +42,8 @@ use crate::rpc::route::Connect;
 
 /// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
 const HOSTS_PER_ROUND: usize = 8;
-/// While one member keeps refusing an expired gateway, another one is asked too in one of so many rounds. Otherwise a
-/// single faulty member could keep it out.
+/// The interval, in rounds, at which an expired gateway queries a second member while the first keeps refusing it.
+/// Otherwise a single faulty member could block its renewal.
 const ROUNDS_PER_SECOND_OPINION: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);

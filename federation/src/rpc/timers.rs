@@ -112,7 +112,7 @@ pub const URGENT_PROBE_RETRY_DELAY: Duration = secs(1);
 pub const PROBE_RETRY_DELAY: Duration = secs(10);
 /// The interval between DNS lookups for a gateway that calls or votes depend on. It is the maximum while a path works.
 pub const URGENT_LOOKUP_INTERVAL: Backoff = Backoff { min: secs(1), max: secs(10), divisor: 8 };
-/// The same for other gateways.
+/// The interval between DNS lookups for a gateway that nothing depends on.
 pub const IDLE_LOOKUP_INTERVAL: Backoff = Backoff { max: secs(60), ..URGENT_LOOKUP_INTERVAL };
 
 // Paths

@@ -196,7 +196,7 @@ impl LinkMachine {
         self.decide_at = self.may_decide_at;
     }
 
-    /// Applies a task's report. Those of tasks that the plan no longer has are ignored.
+    /// Applies a task's event. Late events from a stopped task are ignored.
     pub(super) fn handle(&mut self, event: LinkEvent, now: Instant) {
         let is_news = match event {
             LinkEvent::Stream(key, event) => self.handle_stream_event(&key, event, now),

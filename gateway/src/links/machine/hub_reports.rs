@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::deadlines::Deadlines;
 
-/// The most members among which a newcomer gets no longer grace period than others.
+/// The member count above which a newcomer gets the longer grace period.
 const SMALL_FEDERATION_MAX: u32 = 10;
 
 /// A valid summary, and the hub that supplied it.

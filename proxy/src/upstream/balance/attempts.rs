@@ -59,7 +59,7 @@ pub(crate) struct Attempts<'a> {
 pub(crate) enum AttemptStart<T> {
     /// A new attempt at this destination.
     New(Pick),
-    /// The same attempt again, on another session. It keeps its timeout, and counts as no retry.
+    /// A resend of the attempt on another session. It keeps its timeout, and counts as no retry.
     Resend(T),
 }
 
