@@ -7,7 +7,7 @@
 //! | task | work | events |
 //! | --- | --- | --- |
 //! | `stream` | reads one gateway's health stream | opened, a report, broken, failed |
-//! | `probe` | pings one address of a gateway | answered, overdue, failed |
+//! | `probe` | pings one address of a gateway | answered, stalled, failed |
 //! | `lookup` | resolves one host name | addresses, or an error |
 //! | `attach` | keeps this gateway attached to one relay, and dials back | attached, or an error |
 //!

@@ -37,9 +37,9 @@ pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
 const HEADERS_LEN_MAX: u32 = 16 << 10;
 /// The maximum number of streams that the peer has reset before the server accepted them (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
-/// How long a write may stall before the connection is dropped; longer than the ping timeout. A peer that does not read
+/// How long a write may block before the connection is dropped; longer than the ping timeout. A peer that does not read
 /// would never see a graceful close, and would keep its connection slot.
-pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub const BLOCKED_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits of a server's connections.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use futures_util::FutureExt;
-use isthmus_federation::serve::{PeerStream, WRITE_STALL_TIMEOUT};
+use isthmus_federation::serve::{BLOCKED_WRITE_TIMEOUT, PeerStream};
 use isthmus_identity::ClientAuth;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Site;
@@ -75,7 +75,7 @@ impl ControlListener {
                     Box::pin(outbound.forward(&cluster, (stream, peer), read, pending)).await;
                     return Some(());
                 }
-                set_user_timeout(&stream, WRITE_STALL_TIMEOUT);
+                set_user_timeout(&stream, BLOCKED_WRITE_TIMEOUT);
                 let tls = handshake::accept(&acceptor, Prefixed::new(read, stream), pending, metrics).await?;
                 // Sending fails only when the gateway stops.
                 server.send(PeerStream::new(tls, plane.identity(), Some(peer.ip())).with_guard(permit)).await.ok()

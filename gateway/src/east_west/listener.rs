@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use ipnet::IpNet;
 use isthmus_federation::dial::Siblings;
-use isthmus_federation::serve::{PeerStream, WRITE_STALL_TIMEOUT};
+use isthmus_federation::serve::{BLOCKED_WRITE_TIMEOUT, PeerStream};
 use isthmus_identity::{ClientAuth, TlsPeer};
 use isthmus_model::decision::affinity::{group_score, score};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
@@ -303,7 +303,7 @@ impl ListenerState {
         pending: PendingConnection,
     ) {
         let AdmittedConnection { stream, entry, peer, relayed } = admitted;
-        set_user_timeout(&stream, WRITE_STALL_TIMEOUT);
+        set_user_timeout(&stream, BLOCKED_WRITE_TIMEOUT);
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
             let from = relayed.is_none().then(|| peer.ip());

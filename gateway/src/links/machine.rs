@@ -94,7 +94,7 @@ pub(super) enum StreamEvent {
 
 pub(super) enum ProbeEvent {
     Answered,
-    Overdue,
+    Stalled,
     Failed(String),
 }
 

@@ -50,7 +50,7 @@ impl ProbeTask {
         }
     }
 
-    /// Pings once. An overdue answer is reported, and still awaited.
+    /// Pings once. A stall is reported, and the answer is still awaited.
     async fn ping(&self, is_open: bool) -> Result<Duration, Status> {
         let opening = if is_open { Duration::ZERO } else { self.probed.call_timeout(PROBE_CONNECT_ALLOWANCE) };
         let mut answer = pin!(self.probed.measure_round_trip());
@@ -58,7 +58,7 @@ impl ProbeTask {
         {
             return result;
         }
-        self.report(ProbeEvent::Overdue).await;
+        self.report(ProbeEvent::Stalled).await;
         answer.await
     }
 

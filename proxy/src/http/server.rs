@@ -57,7 +57,7 @@ pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 /// 256, so a full window of 50-byte messages fits. They may all arrive before the first is read.
 pub const SMALL_FRAMES_BUDGET: usize = 5 * CONNECTION_WINDOW as usize;
 /// Receive window of a connection shared by many clients: 256 stream windows, so that clients that do not read do not
-/// stall the others. This is the bound, not the usual use: the requests that a service may have under way limit the
+/// block the others. This is the bound, not the usual use: the requests that a service may have under way limit the
 /// unread bytes.
 pub const SHARED_WINDOW: u32 = 256 * STREAM_WINDOW;
 /// Bytes of one frame between data planes: bulk needs few frames, and each takes about 10 ms at 100 Mbit/s.

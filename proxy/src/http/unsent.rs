@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::Body;
 use super::body::BodyError;
-use crate::net::flow_control::Stalled;
+use crate::net::flow_control::BlockedStream;
 
 /// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
 /// planes, for which slow peers need a while.
@@ -38,22 +38,22 @@ pub(super) struct Supply {
     body: Body,
     progress: SendProgress,
     /// Set while the peer accepts no data.
-    stalled: Option<Stalled>,
+    blocked: Option<BlockedStream>,
 }
 
 impl Supply {
     pub(super) fn new(body: Body) -> Self {
-        Self { body, progress: SendProgress::default(), stalled: None }
+        Self { body, progress: SendProgress::default(), blocked: None }
     }
 
-    /// Marks the peer as stalled, and buffers small frames that arrive meanwhile.
+    /// Marks the peer as blocked, and buffers small frames that arrive meanwhile.
     pub(super) fn wait(&mut self, cx: &mut Context<'_>) {
-        self.stalled.get_or_insert_with(Stalled::begin);
+        self.blocked.get_or_insert_with(BlockedStream::begin);
         self.body.gather(cx);
     }
 
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.stalled = None;
+        self.blocked = None;
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         self.progress.is_awaited = frame.is_pending();
         self.progress.frames += u64::from(frame.is_ready());

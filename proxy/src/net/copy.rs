@@ -89,11 +89,11 @@ pub(crate) async fn copy(
     });
     let stuck = async {
         broken.notified().await;
-        moved.stalled(BROKEN_IDLE_MAX).await;
+        moved.wait_until_idle(BROKEN_IDLE_MAX).await;
     };
     let silent = async {
         loop {
-            moved.stalled(idle.unwrap_or(IDLE_PROBE_INTERVAL)).await;
+            moved.wait_until_idle(idle.unwrap_or(IDLE_PROBE_INTERVAL)).await;
             if idle.is_some() {
                 return;
             }
@@ -194,7 +194,7 @@ impl ProgressCounter {
     }
 
     /// Resolves after `idle` without progress, with a delay of up to `idle / 8`.
-    pub(crate) async fn stalled(&self, idle: Duration) {
+    pub(crate) async fn wait_until_idle(&self, idle: Duration) {
         let mut seen = self.0.load(Ordering::Relaxed);
         let mut unchanged = 0;
         while unchanged < CHECKS_PER_TIMEOUT {

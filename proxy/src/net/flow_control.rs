@@ -1,7 +1,7 @@
 //! Limits the memory of unread data, and shares it between all connections of the process.
 //!
-//! Data stays unread when its receiver stalls: a slow client, or an application that hangs. Each HTTP/2 stream may
-//! buffer one flow-control window. The more streams are stalled, the smaller the windows of all streams are, so that
+//! Data stays unread when its receiver stops reading: a slow client, or an application that hangs. Each HTTP/2 stream may
+//! buffer one flow-control window. The more streams are blocked, the smaller the windows of all streams are, so that
 //! the process stays within its memory and serves the others. Another part of the budget lets the windows of sessions
 //! between clusters grow ([`growth`]).
 
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 /// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with
 /// 64 KiB.
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
-/// The total bytes that stalled streams may buffer before windows shrink. It is a soft limit: 2,000 stalled streams
+/// The total bytes that blocked streams may buffer before windows shrink. It is a soft limit: 2,000 blocked streams
 /// buffer five times as much.
 const BUDGET: u32 = 16 * 1024 * 1024;
 /// Enough for messages and for the beginning of a body.
@@ -27,21 +27,21 @@ pub(crate) const WINDOW_MIN: u32 = 16 * 1024;
 const SMALL_FOR: Duration = Duration::from_secs(1);
 /// Delay before a change is retried on a connection whose peer has not acknowledged the last one.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How often streams that wait for data check their window while windows are small: the longest that one stalls after a
+/// How often streams that wait for data check their window while windows are small: the longest that one waits after a
 /// change.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// The number of streams whose receivers accept no data.
-static STALLED: AtomicUsize = AtomicUsize::new(0);
+static BLOCKED_STREAMS: AtomicUsize = AtomicUsize::new(0);
 /// The window of each stream.
 static WINDOW: LazyLock<watch::Sender<u32>> = LazyLock::new(|| watch::Sender::new(STREAM_WINDOW));
 
-/// Counts a stalled stream until it is dropped.
-pub(crate) struct Stalled(());
+/// Counts a blocked stream until it is dropped.
+pub(crate) struct BlockedStream(());
 
-impl Stalled {
+impl BlockedStream {
     pub(crate) fn begin() -> Self {
-        let count = STALLED.fetch_add(1, Ordering::Relaxed) + 1;
+        let count = BLOCKED_STREAMS.fetch_add(1, Ordering::Relaxed) + 1;
         // The size changes after each power of two.
         if (count - 1).is_power_of_two() {
             update();
@@ -50,9 +50,9 @@ impl Stalled {
     }
 }
 
-impl Drop for Stalled {
+impl Drop for BlockedStream {
     fn drop(&mut self) {
-        if STALLED.fetch_sub(1, Ordering::Relaxed).is_power_of_two() {
+        if BLOCKED_STREAMS.fetch_sub(1, Ordering::Relaxed).is_power_of_two() {
             update();
         }
     }
@@ -60,13 +60,13 @@ impl Drop for Stalled {
 
 fn update() {
     WINDOW.send_if_modified(|window| {
-        let next = window_for(STALLED.load(Ordering::Relaxed));
+        let next = window_for(BLOCKED_STREAMS.load(Ordering::Relaxed));
         std::mem::replace(window, next) != next
     });
 }
 
-fn window_for(stalled: usize) -> u32 {
-    let parts = u32::try_from(stalled.next_power_of_two()).unwrap_or(u32::MAX);
+fn window_for(blocked: usize) -> u32 {
+    let parts = u32::try_from(blocked.next_power_of_two()).unwrap_or(u32::MAX);
     (BUDGET / parts).clamp(WINDOW_MIN, STREAM_WINDOW)
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stream_window_shrinks_as_more_streams_stall() {
+    fn stream_window_shrinks_as_more_streams_block() {
         assert_eq!([0, 1, 16].map(window_for), [STREAM_WINDOW; 3]);
         assert_eq!([17, 32, 33, 450].map(window_for), [1 << 19, 1 << 19, 1 << 18, 1 << 15]);
         assert_eq!(window_for(usize::MAX / 4), WINDOW_MIN);

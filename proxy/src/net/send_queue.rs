@@ -22,7 +22,7 @@ use super::tcp::TcpStream;
 const UNSENT_MAX: u32 = 128 * 1024;
 /// The pause after which a blocked write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
-/// A connection earns one write retry per this many written bytes, so that slow and stalled connections cause few
+/// A connection earns one write retry per this many written bytes, so that slow and blocked connections cause few
 /// retries.
 const BYTES_PER_RETRY: usize = 32 * 1024;
 /// The maximum retry credit, in bytes: enough retries for a round trip of half a second.

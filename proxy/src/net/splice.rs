@@ -98,8 +98,8 @@ pub async fn relay(
     };
     let idle = async {
         tokio::select! {
-            () = moved.stalled(IDLE_MAX) => {}
-            () = has_closed.notified() => moved.stalled(HALF_CLOSED_IDLE_MAX).await,
+            () = moved.wait_until_idle(IDLE_MAX) => {}
+            () = has_closed.notified() => moved.wait_until_idle(HALF_CLOSED_IDLE_MAX).await,
         }
     };
     let (from_client, to_client) = tokio::select! {

@@ -1,11 +1,11 @@
 //! The dialer for sessions, gateway channels and joins. It staggers attempts over all paths to a peer, as in RFC 8305:
-//! an overdue attempt keeps running, and another starts in parallel.
+//! a stalled attempt keeps running, and another starts in parallel.
 //!
 //! | state of a path | its next attempt begins |
 //! | --- | --- |
 //! | untried | 250 ms after the previous path, or as soon as that path fails |
 //! | no connection | after 2 s; at a load balancer after 250 ms, and then every 100 ms |
-//! | connected, no handshake | when the handshake is overdue, with small segments |
+//! | connected, no handshake | when the handshake stalls, with small segments |
 //! | failed | never |
 //!
 //! Until its health checks fail, a load balancer also sends connections to a dead machine, and retransmitted SYNs go to
@@ -159,19 +159,19 @@ fn schedule_attempt<A: PartialEq, C, H>(
         1 => ATTEMPT_DELAY,
         _ => ATTEMPT_DELAY_MIN,
     };
-    let connect_overdue = (matches!(last.stage, DialStage::Connecting(_)) || (is_quick && last.hit_dead_backend()))
+    let connect_stalls_at = (matches!(last.stage, DialStage::Connecting(_)) || (is_quick && last.hit_dead_backend()))
         .then(|| last.began + pause);
     let handshakes = own().filter_map(|attempt| Some((attempt.began, attempt.connected_in?)));
-    let handshake_overdue = handshakes.zip(0..).last().map(|((began, took), before)| {
+    let handshake_stalls_at = handshakes.zip(0..).last().map(|((began, took), before)| {
         let patience = RoundTrip::from_sample(took).hedge_delay().max(candidate.hedge_delay_min);
         began + took + patience.saturating_mul(1 << before).min(CONNECT_HEDGE_DELAY.max(patience))
     });
-    let is_open = connect_overdue.is_some() || own().any(DialAttempt::is_running);
-    let at = connect_overdue
-        .max(handshake_overdue)
+    let is_open = connect_stalls_at.is_some() || own().any(DialAttempt::is_running);
+    let at = connect_stalls_at
+        .max(handshake_stalls_at)
         .filter(|at| *at > last.began)
         .unwrap_or(last.began + CONNECT_HEDGE_DELAY);
-    is_open.then_some((at, if handshake_overdue.is_some() { Segments::Small } else { Segments::Full }))
+    is_open.then_some((at, if handshake_stalls_at.is_some() { Segments::Small } else { Segments::Full }))
 }
 
 /// Returns the attempt that is due first. Retries must leave one socket for each untried path.

@@ -99,8 +99,8 @@ impl Hops {
             ProbeEvent::Answered => ProbeStatus::Answers,
             ProbeEvent::Failed(why) => ProbeStatus::Failed(why),
             // Keep the last error, which says more.
-            ProbeEvent::Overdue if matches!(probe.status, ProbeStatus::Failed(_)) => return false,
-            ProbeEvent::Overdue => ProbeStatus::Failed(NO_ANSWER.to_owned()),
+            ProbeEvent::Stalled if matches!(probe.status, ProbeStatus::Failed(_)) => return false,
+            ProbeEvent::Stalled => ProbeStatus::Failed(NO_ANSWER.to_owned()),
         };
         replace_if_changed(&mut probe.status, status)
     }

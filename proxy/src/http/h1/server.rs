@@ -173,8 +173,8 @@ async fn answer(
         let answer = answering.as_mut().poll(cx);
         let mut channel = channel.lock();
         // While the client is not reading, drop interim responses other than `100 Continue`.
-        let is_stalled = channel.has_output();
-        let is_passed = |status| version == Version::HTTP_11 && (!is_stalled || status == StatusCode::CONTINUE);
+        let is_blocked = channel.has_output();
+        let is_passed = |status| version == Version::HTTP_11 && (!is_blocked || status == StatusCode::CONTINUE);
         for interim in interims.take().into_iter().filter(|interim| is_passed(interim.status())) {
             is_uninvited &= interim.status() != StatusCode::CONTINUE;
             write_status(interim.status(), interim.extensions(), channel.output());

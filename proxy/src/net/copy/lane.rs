@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 use super::ProgressCounter;
-use crate::net::flow_control::Stalled;
+use crate::net::flow_control::BlockedStream;
 
 /// The maximum number of bytes discarded in one poll, before yielding to the other direction.
 const DISCARDED_PER_POLL_MAX: usize = 64 * 1024;
@@ -41,7 +41,7 @@ pub(super) struct CopyDirection<'a> {
     /// Whether any read from the source returned at most [`SMALL_READ_LEN_MAX`] bytes.
     has_small_reads: bool,
     /// Set while the sink accepts no data.
-    stalled: Option<Stalled>,
+    blocked: Option<BlockedStream>,
     /// Bytes already written.
     written: usize,
     stage: LaneState,
@@ -76,7 +76,7 @@ impl<'a> CopyDirection<'a> {
             size: BUFFER_MIN,
             small_fills: 0,
             has_small_reads: false,
-            stalled: None,
+            blocked: None,
             written: 0,
             stage: LaneState::Open,
             read_error: None,
@@ -137,7 +137,7 @@ impl<'a> CopyDirection<'a> {
         loop {
             let waits = self.fill_buffer(cx, from.as_mut());
             let passed_on = self.poll_forward(cx, to.as_mut(), is_source_reset);
-            self.buffer_while_stalled(cx, from.as_mut(), passed_on.is_pending());
+            self.buffer_while_blocked(cx, from.as_mut(), passed_on.is_pending());
             match passed_on {
                 Poll::Pending => return Ok(()),
                 Poll::Ready(Ok(true)) => continue,
@@ -168,14 +168,14 @@ impl<'a> CopyDirection<'a> {
         }
     }
 
-    /// While the sink is stalled, issues zero-length reads on the source. They make an HTTP/2 tunnel stream buffer the
+    /// While the sink is blocked, issues zero-length reads on the source. They make an HTTP/2 tunnel stream buffer the
     /// small frames that arrive.
-    fn buffer_while_stalled(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_stalled: bool) {
-        if !is_stalled {
-            self.stalled = None;
+    fn buffer_while_blocked(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_blocked: bool) {
+        if !is_blocked {
+            self.blocked = None;
             return;
         }
-        self.stalled.get_or_insert_with(Stalled::begin);
+        self.blocked.get_or_insert_with(BlockedStream::begin);
         if self.has_small_reads
             && self.stage == LaneState::Open
             && self.read_error.is_none()
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn source_of_small_messages_is_polled_while_sink_is_stalled() {
+    async fn source_of_small_messages_is_polled_while_sink_is_blocked() {
         let (_client, left) = duplex(64);
         let mut lane = CopyDirection::new(ProgressCounter::default(), None);
         let mut chatty = pin!(EndlessMessages(0));

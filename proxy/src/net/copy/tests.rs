@@ -98,11 +98,11 @@ async fn response_is_delivered_when_writing_the_request_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copy_times_out_when_one_side_failed_and_the_other_is_stalled() {
+async fn copy_times_out_when_one_side_failed_and_the_other_is_blocked() {
     let (mut client, left) = duplex(1 << 10);
     let (mut server, right) = duplex(8);
     client.write_all(&[0; 512]).await.expect("written");
-    // Both directions stall: the client stops reading the response, and the server does not read until it has sent the
+    // Both directions block: the client stops reading the response, and the server does not read until it has sent the
     // whole response.
     server.write_all(b"answer").await.expect("written");
     let begun = Instant::now();

@@ -2,7 +2,7 @@
 //!
 //! A stream carries at most one window per round trip. The session measures how many bytes its readers consume per
 //! round trip, as TCP does for its receive buffer, and enlarges the window to match. Unread data is ignored, so a
-//! stalled reader causes no growth.
+//! blocked reader causes no growth.
 
 use std::time::Duration;
 
@@ -193,17 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn readers_that_stall_after_a_fast_start_stay_within_the_budget() {
+    fn readers_that_stop_after_a_fast_start_stay_within_the_budget() {
         let budget = Budget::new();
         let mut now = Instant::now();
-        let mut stalled = Vec::new();
+        let mut blocked = Vec::new();
         let mut held = 0;
         for _ in 0..100 {
             let mut growth = WindowGrowth::new(&budget);
             held += u64::from(growth.update(one_second_sample(1_000, 200, 0), now));
             now += SHRINK_DELAY;
             assert_eq!(growth.update(one_second_sample(0, 200, 1), now), 0);
-            stalled.push(growth);
+            blocked.push(growth);
         }
         assert_eq!(held, GROWTH_MAX);
     }
