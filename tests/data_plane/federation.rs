@@ -339,6 +339,7 @@ fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> 
         can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
+        is_refusing: false,
     };
     Arc::new(RemoteCluster {
         trust: Default::default(),

@@ -173,6 +173,7 @@ impl Offer {
                     can_select_sidecar: found.can_select_sidecar,
                     fallbacks: Vec::new(),
                     is_indirect: false,
+                    is_refusing: false,
                 },
             )
         };

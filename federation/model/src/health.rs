@@ -202,6 +202,8 @@ pub struct DialTargets {
     /// Whether sessions may go through a relay or a local gateway. Also true if the direct address is untested and has
     /// an indirect fallback.
     pub is_indirect: bool,
+    /// Whether the gateway keeps refusing the local one on some path, and no other path works.
+    pub is_refusing: bool,
 }
 
 /// The last known state of every remote gateway. Cheap to clone.

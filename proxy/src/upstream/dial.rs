@@ -24,8 +24,8 @@ use isthmus_identity::tls::dial::{ConnectRtt, DialCandidate, DialFailure, RELAYE
 use isthmus_identity::{TlsPeer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
-use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_model::view::{Site, View};
@@ -87,6 +87,9 @@ pub enum DialError {
     /// The peer's identity is not authorized to serve the service.
     #[error("the peer at {0} is {1}, which may not serve the service; check the service account of its instances")]
     Identity(SocketAddr, Arc<SpiffeId>),
+    /// Nothing was dialed, because this cluster's gateway and its earlier sessions were refused.
+    #[error("cluster {0} keeps refusing this cluster's connections; see `isthmus problem list`")]
+    Suspended(ClusterName),
     /// The pool is full of busy sessions.
     #[error("the session pool is full: {DESTINATIONS_MAX} destinations have sessions in use")]
     PoolFull,
@@ -110,10 +113,10 @@ impl DialError {
         matches!(self, Self::TimedOut(..) | Self::InstanceTimedOut(_))
     }
 
-    fn failure_reason(&self) -> FailureReason {
+    pub(super) fn failure_reason(&self) -> FailureReason {
         match self {
             Self::Connect(..) => FailureReason::Connect,
-            Self::Tls(..) | Self::Closed(_) => FailureReason::Tls,
+            Self::Tls(..) | Self::Closed(_) | Self::Suspended(_) => FailureReason::Tls,
             Self::TimedOut(..) | Self::InstanceTimedOut(_) => FailureReason::Timeout,
             Self::Identity(..) => FailureReason::Identity,
             Self::PoolFull | Self::Abandoned => FailureReason::Total,

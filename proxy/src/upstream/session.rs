@@ -8,6 +8,7 @@ mod acquire;
 mod lease;
 mod liveness;
 mod open;
+mod refusals;
 mod slots;
 
 use std::collections::VecDeque;
@@ -25,11 +26,12 @@ pub use lease::{Lease, SessionSendError};
 pub(crate) use liveness::SessionLiveness;
 use open::{SESSION_IDLE_TIMEOUT, Session};
 use parking_lot::Mutex;
+use refusals::RefusedSessions;
 use slots::SessionSlots;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::dial::{self, Dial, DialError};
+use super::dial::{self, Dial, DialError, FirstMessage};
 use super::stall::{PathTimes, PeerStall, StallSignal};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
@@ -47,9 +49,9 @@ pub const SESSIONS_MAX: usize = 32;
 pub const DESTINATIONS_MAX: usize = 4_096;
 /// The maximum number of a service's remote sidecars with sessions, unless requests have to go to particular ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
-/// The maximum number of refusals remembered by `record_refusal`. Each lasts until the next dial, which mostly follows
-/// at once.
-const REFUSALS_MAX: usize = 256;
+/// The maximum number of names that `record_refused_name` remembers. Each lasts until the next dial, which mostly
+/// follows at once.
+const REFUSED_NAMES_MAX: usize = 256;
 /// How often a waiting request checks whether the session's peer has answered.
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -86,8 +88,9 @@ struct PoolState {
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
     slots: Mutex<SessionSlots>,
-    /// Sidecars of other clusters that have refused a session.
-    refusals: Mutex<VecDeque<SessionPoolKey>>,
+    /// Sidecars of other clusters that have refused a session whose SNI named them.
+    refused_names: Mutex<VecDeque<SessionPoolKey>>,
+    refused_sessions: Mutex<RefusedSessions>,
     needs_fallback: Arc<AtomicBool>,
 }
 
@@ -126,7 +129,8 @@ impl SessionPool {
             identity,
             metrics,
             slots: Mutex::default(),
-            refusals: Mutex::default(),
+            refused_names: Mutex::default(),
+            refused_sessions: Mutex::default(),
             needs_fallback: Arc::default(),
         }))
     }
@@ -145,7 +149,7 @@ impl SessionPool {
     }
 
     /// Waits for a session to `callee` and, if `since` is set, for an answer from the peer after that time. Returns
-    /// false if no session can be opened.
+    /// false if no session can be opened, or the peer refuses it.
     pub(crate) async fn is_alive(
         &self,
         callee: SessionTarget<'_>,
@@ -153,16 +157,18 @@ impl SessionPool {
         stall_signal: &StallSignal,
     ) -> bool {
         loop {
-            match self.lease(callee, false, stall_signal).await {
-                Ok(lease)
-                    if since.is_some_and(|since| !lease.has_answered_since(since))
-                        || lease.liveness().is_unconfirmed() =>
-                {
-                    lease.liveness().request_ping()
-                }
-                ended => return ended.is_ok(),
+            let Ok(lease) = self.lease(callee, false, stall_signal).await else { return false };
+            if since.is_none_or(|since| lease.has_answered_since(since)) && !lease.liveness().is_unconfirmed() {
+                return true;
             }
+
+            lease.liveness().request_ping();
+            let first_message = lease.into_first_message();
             sleep(ANSWER_POLL_INTERVAL).await;
+            // Otherwise each poll would dial a further session.
+            if *first_message.borrow() == FirstMessage::Refusal {
+                return false;
+            }
         }
     }
 
@@ -194,10 +200,7 @@ impl SessionPool {
             None => {
                 let dial = self.0.new_dial(callee, &mut self.0.slots.lock());
                 let mut step = stall_signal.begin_step(false);
-                let identity = &self.0.identity;
-                let view = self.0.view.clone();
-                let opened = dial.run(identity, view, &self.0.metrics, |stall| step.report_stall(stall)).await?;
-                Session::start(opened, &self.0, key.clone())
+                self.0.open_session(dial, &key, |stall| step.report_stall(stall)).await?
             }
         };
         *private.lock_session() = Some(PrivateSession { key, session: session.clone() });
@@ -216,7 +219,7 @@ impl SessionPool {
             SessionSendError::NotSent(_) => true,
             SessionSendError::Refused => {
                 lease.retire();
-                self.0.record_refusal(&(destination.clone(), service.clone()))
+                self.0.record_refused_name(&(destination.clone(), service.clone()))
             }
             SessionSendError::Broken(_) => false,
         }
@@ -290,11 +293,11 @@ impl PoolState {
     /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
     /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
     /// a variant, but these sidecars never had one.
-    fn record_refusal(&self, key: &SessionPoolKey) -> bool {
+    fn record_refused_name(&self, key: &SessionPoolKey) -> bool {
         let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
-        let mut refusals = self.refusals.lock();
+        let mut refusals = self.refused_names.lock();
         if is_named && !refusals.contains(key) {
-            refusals.truncate(REFUSALS_MAX - 1);
+            refusals.truncate(REFUSED_NAMES_MAX - 1);
             refusals.push_front(key.clone());
         }
         is_named
@@ -302,7 +305,7 @@ impl PoolState {
 
     fn new_dial(&self, callee: SessionTarget<'_>, slots: &mut SessionSlots) -> Dial {
         let SessionTarget { destination, key, service, site } = callee;
-        let mut refusals = self.refusals.lock();
+        let mut refusals = self.refused_names.lock();
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let path = slots.get_or_create_path(key);
@@ -334,6 +337,11 @@ impl PoolState {
     fn is_gateway_down(&self, (destination, service): &SessionPoolKey, fallback: Option<SocketAddr>) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();
+        // A gateway that refuses the own one is not gone. If it accepts this session, each call would pay for a new one.
+        if view.clusters.get(cluster).is_some_and(|cluster| cluster.is_refusing_at(*east_west)) {
+            return false;
+        }
+
         let gateways =
             || view.clusters.get(cluster).into_iter().flat_map(|cluster| cluster.live_gateways_at(*east_west));
         view.is_gateway_down(cluster, *east_west)

@@ -387,12 +387,12 @@ impl PathObservations<'_> {
         let standby = by_itself(&paths.standby);
         if addresses.is_empty() {
             let (addresses, fallbacks) = if own.is_empty() { (standby, own) } else { (own, standby) };
-            return DialTargets { addresses, fallbacks, is_indirect: true };
+            return DialTargets { addresses, fallbacks, is_indirect: true, is_refusing: false };
         }
         let own = own.into_iter().filter(|_| sidecars == SidecarPath::Auto);
         let standby = standby.into_iter().filter(|address| !addresses.contains(address)).take(STANDBY_PATHS_MAX / 2);
         let fallbacks = distinct_addresses(standby.chain(own), STANDBY_PATHS_MAX);
-        DialTargets { addresses, fallbacks, is_indirect: paths.first_dial_hop().is_none() }
+        DialTargets { addresses, fallbacks, is_indirect: paths.first_dial_hop().is_none(), is_refusing: false }
     }
 }
 

@@ -148,7 +148,7 @@ impl ViewSources {
                 gateways: BTreeMap::new(),
             });
             let recorded = || DialTargets { addresses: vec![node.east_west], ..DialTargets::default() };
-            let DialTargets { addresses, fallbacks, is_indirect } =
+            let DialTargets { addresses, fallbacks, is_indirect, is_refusing } =
                 self.targets.get(id).cloned().unwrap_or_else(recorded);
             let (reach, supports_affinity, can_select_sidecar) = self
                 .peers
@@ -164,6 +164,7 @@ impl ViewSources {
                     is_indirect,
                     fallbacks,
                     reach,
+                    is_refusing,
                     has_health_stream: self.peers.get(id).is_some_and(PeerHealth::has_health_stream),
                     supports_affinity,
                     can_select_sidecar,

@@ -25,6 +25,8 @@ pub struct GatewayEndpoint {
     pub fallbacks: Vec<SocketAddr>,
     /// Whether the local cluster's gateway can reach it.
     pub reach: Reach,
+    /// Whether it keeps refusing the local cluster's gateway.
+    pub is_refusing: bool,
     /// Whether its health reports arrive directly. Other reports may be outdated: a hub can fall silent unnoticed.
     pub has_health_stream: bool,
     /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
@@ -53,6 +55,13 @@ impl RemoteCluster {
     /// The gateways at `east_west` that are not down.
     pub fn live_gateways_at(&self, east_west: SocketAddr) -> impl Iterator<Item = &GatewayEndpoint> {
         self.gateways.values().filter(move |gateway| gateway.east_west == east_west && gateway.reach != Reach::Down)
+    }
+
+    /// Whether `east_west` leads only to gateways that keep refusing the local cluster's gateway.
+    #[must_use]
+    pub fn is_refusing_at(&self, east_west: SocketAddr) -> bool {
+        let mut there = self.gateways.values().filter(|gateway| gateway.east_west == east_west).peekable();
+        there.peek().is_some() && there.all(|gateway| gateway.is_refusing)
     }
 
     /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support

@@ -119,6 +119,7 @@ fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireEr
         record.fallbacks.iter().map(|address| field::socket_address("clusters.gateways.fallbacks", address));
     Ok(GatewayEndpoint {
         is_indirect: record.is_indirect,
+        is_refusing: record.is_refusing,
         fallbacks: fallbacks.collect::<Result<_, _>>()?,
         name: field::name("clusters.gateways.name", &record.name)?,
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,

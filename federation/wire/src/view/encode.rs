@@ -38,6 +38,7 @@ fn gateway_endpoint(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gatewa
         name: gateway.name.to_string(),
         east_west: gateway.east_west.to_string(),
         is_indirect: gateway.is_indirect,
+        is_refusing: gateway.is_refusing,
         fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
         lacks_health_stream: !gateway.has_health_stream,

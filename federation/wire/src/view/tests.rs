@@ -71,6 +71,7 @@ fn clusters() -> impl Strategy<Value = Clusters> {
         can_select_sidecar: reach == Reach::Down,
         fallbacks: Vec::new(),
         is_indirect: false,
+        is_refusing: reach == Reach::Down,
     });
     let locality = prop::sample::select(vec!["r0/a", "r0/b", "r0", "r1/a"]);
     btree_map(0..4_u8, (locality, btree_map(1..4_u64, gateway, 0..3)), 0..4).prop_map(|clusters| {
@@ -401,6 +402,7 @@ fn one_cluster(reach: Reach) -> Clusters {
         can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
+        is_refusing: false,
     };
     let name: ClusterName = "c0".parse().expect("valid");
     let locality = "r1/a".parse().expect("valid");

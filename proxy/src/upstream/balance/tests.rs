@@ -50,6 +50,7 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
         can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
+        is_refusing: false,
     };
     let cluster = RemoteCluster {
         trust: Default::default(),

@@ -8,9 +8,10 @@ use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use super::refusals::{RemoteService, SessionAnswer};
 use super::slots::{SessionChoice, SessionSlots};
-use super::{DialState, Lease, Session, SessionPool, SessionTarget};
-use crate::upstream::dial::DialError;
+use super::{DialState, Lease, PoolState, Session, SessionPool, SessionPoolKey, SessionTarget};
+use crate::upstream::dial::{Dial, DialError, FirstMessage};
 use crate::upstream::stall::{PeerStall, StallSignal};
 
 /// How long a request waits for the stalled dial of a dedicated session before it shares a session with a long stream.
@@ -150,8 +151,7 @@ impl SessionPool {
         let own = dialing.clone();
         tokio::spawn(async move {
             let on_stall = |stall| drop(state.send_replace(DialState::Running(stall)));
-            let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_stall).await;
-            let ended = opened.map(|opened| Session::start(opened, &shared, key.clone()));
+            let ended = shared.open_session(dial, &key, on_stall).await;
             let mut slots = shared.slots.lock();
             if let Some(slot) = slots.get_mut(&key) {
                 slot.end_dial(&own, ended.as_ref().ok());
@@ -161,5 +161,54 @@ impl SessionPool {
             state.send_replace(DialState::Ended(ended));
         });
         Ok(dialing)
+    }
+}
+
+impl PoolState {
+    /// Runs `dial`, unless its destination keeps refusing this cluster.
+    pub(super) async fn open_session(
+        self: &Arc<Self>,
+        dial: Dial,
+        key: &SessionPoolKey,
+        on_stall: impl FnMut(Option<PeerStall>),
+    ) -> Result<Arc<Session>, DialError> {
+        let refusing = self.admit_dial(key)?;
+        let opened = dial.run(&self.identity, self.view.clone(), &self.metrics, on_stall).await;
+        match (refusing, &opened) {
+            (Some(target), Ok(opened)) => {
+                tokio::spawn(Arc::clone(self).record_first_message(target, opened.first_message.clone()));
+            }
+            (Some(target), Err(DialError::Tls(..) | DialError::Identity(..))) => {
+                self.record_answer(target, SessionAnswer::Rejected)
+            }
+            (Some(target), Err(_)) => self.record_answer(target, SessionAnswer::Missing),
+            (None, _) => {}
+        }
+        Ok(Session::start(opened?, self, key.clone()))
+    }
+
+    /// Fails if the dials to `key` are suspended. Returns their target if it refuses the own gateway.
+    fn admit_dial(&self, key: &SessionPoolKey) -> Result<Option<RemoteService>, DialError> {
+        let Some(target) = RemoteService::of(key) else { return Ok(None) };
+        let view = self.view.borrow().clone();
+        if !self.refused_sessions.lock().admit(&target, &view, Instant::now()) {
+            let error = DialError::Suspended(target.cluster);
+            self.metrics.count_failed_handshake(error.failure_reason());
+            return Err(error);
+        }
+        Ok(target.is_refusing(&view).then_some(target))
+    }
+
+    async fn record_first_message(self: Arc<Self>, target: RemoteService, mut message: watch::Receiver<FirstMessage>) {
+        let answer = match message.wait_for(|message| *message != FirstMessage::None).await.map(|message| *message) {
+            Ok(FirstMessage::Settings) => SessionAnswer::Accepted,
+            Ok(FirstMessage::Refusal) => SessionAnswer::Rejected,
+            Ok(FirstMessage::None) | Err(_) => SessionAnswer::Missing,
+        };
+        self.record_answer(target, answer);
+    }
+
+    fn record_answer(&self, target: RemoteService, answer: SessionAnswer) {
+        self.refused_sessions.lock().record(target, answer, Instant::now());
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::super::dial::FirstMessage;
@@ -43,6 +44,11 @@ impl Lease {
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
         self.session.liveness.has_answered_since(since)
+    }
+
+    /// Releases the slot, and returns the session's first message, which may still be to come.
+    pub(super) fn into_first_message(self) -> watch::Receiver<FirstMessage> {
+        self.session.first_message.clone()
     }
 
     /// The liveness monitor of the session's peer.

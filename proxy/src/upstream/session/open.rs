@@ -213,7 +213,7 @@ async fn drive_connection(
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
         if *first_message.borrow() == FirstMessage::Refusal {
-            pool.record_refusal(&key);
+            pool.record_refused_name(&key);
         }
         pool.remove_session(&key, &session);
     }

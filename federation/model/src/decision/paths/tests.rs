@@ -169,6 +169,7 @@ fn sidecars_use_local_gateways_if_configured_or_without_direct_path() {
         addresses: addresses.into(),
         fallbacks: fallbacks.into(),
         is_indirect,
+        is_refusing: false,
     };
     let mut world = World::default();
     let controls = [(OWN, CONTROL), (2, address(102)), (3, address(103))];

@@ -64,6 +64,7 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
                 can_select_sidecar: false,
                 fallbacks: Vec::new(),
                 is_indirect: false,
+                is_refusing: false,
             },
         )
     };

@@ -85,7 +85,7 @@ impl From<DialError> for AttemptFailure {
     fn from(error: DialError) -> Self {
         let (delivery, ending, cause) = match error {
             DialError::PoolFull | DialError::Abandoned => return Self::no_capacity(error),
-            DialError::Tls(..) | DialError::Identity(..) => {
+            DialError::Tls(..) | DialError::Identity(..) | DialError::Suspended(_) => {
                 (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Identity)
             }
             DialError::Closed(_) => (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Connection),
