@@ -13,6 +13,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::merge::RejoinMode;
 use isthmus_model::registry::takeover::{FORKS_MAX, Takeover, TakeoverRejection};
 use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::peering_client::PeeringClient;
 use isthmus_wire::peer::{Choice, RejoinRequest, ReplicaState};
@@ -28,12 +29,13 @@ use crate::raft::store;
 use crate::raft::types::Encoded;
 use crate::rpc::greet::GreetingResult;
 use crate::rpc::peer::PeerAddress;
+use crate::rpc::timers::REFUSED_CALL_BACKOFF;
 
 /// How often a gateway checks whether it has received messages from a registry of another lineage.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before trying again to follow a takeover. A conflict can resolve itself, for example when a keeper
 /// rejoins.
-const RETRY_PAUSE: Duration = Duration::from_secs(3);
+const RETRY_BACKOFF: Backoff = Backoff { min: Duration::from_secs(3), ..REFUSED_CALL_BACKOFF };
 /// The timeout for the peer to commit the rejoin, and then for each snapshot chunk.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -81,11 +83,15 @@ pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
 
 /// Follows takeovers automatically where possible, and reports conflicts that need an operator.
 pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
+    let mut pause = RETRY_BACKOFF.min;
     loop {
         sleep(CHECK_INTERVAL).await;
         if supervisor.running_instance().is_some_and(|instance| instance.lineage().has_competing_registry()) {
             follow_or_report_conflict(&supervisor).await;
-            sleep(RETRY_PAUSE).await;
+            sleep(pause).await;
+            pause = RETRY_BACKOFF.delay_after(pause);
+        } else {
+            pause = RETRY_BACKOFF.min;
         }
     }
 }

@@ -22,14 +22,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::problems::{MessageDirection, ReplicationProblems};
 use crate::rpc::caller::GatewayCaller;
 
 /// The byte appended to the lineage mark of a registry that a takeover created.
 pub(crate) const TAKEOVER_SUFFIX: u8 = 1;
-/// How long a competing registry is remembered after its last message. Its leader retries at least every 5 s.
+/// The answer to a message from a registry that a takeover has replaced. Earlier releases send the same text.
+const TAKEN_OVER: &str = "this registry was taken over";
+/// How long a competing registry is remembered after its last message: longer than its leader's pause after a refusal.
 const COMPETING_REGISTRY_TTL: Duration = Duration::from_secs(15);
 
 /// A registry from another gateway's takeover, which the local registry has not superseded.
@@ -175,7 +177,7 @@ impl LineageCheck {
             return Ok(());
         }
         if has_replaced(&registry, theirs) || (!registry.forks().is_empty() && self.has_discarded(theirs)) {
-            return Err(Status::unavailable("this registry was taken over"));
+            return Err(Status::unavailable(TAKEN_OVER));
         }
         if theirs.get(size_of::<Lineage>()..) != Some(&[TAKEOVER_SUFFIX]) {
             return Ok(());
@@ -244,6 +246,12 @@ impl LineageCheck {
             self.own_name
         )
     }
+}
+
+/// Whether a peer has refused a message because a takeover has replaced the sender's registry. That needs no operator,
+/// but lasts if the sender cannot follow.
+pub(super) fn is_taken_over(status: &Status) -> bool {
+    status.code() == Code::Unavailable && status.message() == TAKEN_OVER
 }
 
 /// Returns the problem message for a `gateway` whose cluster has founded the federation a second time.

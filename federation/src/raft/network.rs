@@ -23,7 +23,7 @@ use tonic::{Code, Request, Status};
 
 use super::clocks::Clocks;
 use super::learner::{AppendDecision, LearnerThrottle};
-use super::lineage::LineageCheck;
+use super::lineage::{LineageCheck, is_taken_over};
 use super::message::{ChunkResponse, Head, LACKS_COMMITTED, Voted, check_term};
 use super::pace::AdaptiveTiming;
 use super::peer_state::{PeerState, PeerStates};
@@ -36,7 +36,7 @@ use super::types::{Encoded, LogId, RegistryRaft};
 use super::writer::Suspension;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{RaftPeer, peer_name};
-use crate::rpc::timers::QUIET_HEARTBEAT;
+use crate::rpc::timers::{QUIET_HEARTBEAT, REFUSED_CALL_BACKOFF};
 
 /// The largest Raft message in either direction: a batch of entries, which the store limits to fit, or a snapshot
 /// chunk.
@@ -46,8 +46,6 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
 const VOTER_BACKOFF: Backoff = Backoff { min: UNREACHABLE_PAUSE, max: UNREACHABLE_PAUSE, divisor: 1 };
 /// The backoff for a learner. The Raft library reads the missing entries for every attempt, even a deferred attempt.
 const LEARNER_BACKOFF: Backoff = Backoff { min: UNREACHABLE_PAUSE, max: Duration::from_secs(1), divisor: 8 };
-/// The backoff for a replica that refuses messages.
-const REFUSED_BACKOFF: Backoff = Backoff::doubling(UNREACHABLE_PAUSE, Duration::from_secs(5));
 
 /// The timeout for a snapshot chunk, which takes 2 s on a link of 1 Mbit/s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -279,6 +277,9 @@ impl ReplicaClient {
                 let why = if self.is_untrusted() { "see `isthmus problem list` there" } else { status.message() };
                 self.network.problems.record(MessageDirection::Outgoing, &peer, why);
             }
+            _ if is_taken_over(&status) => {
+                self.peer_state.set_refuses(true);
+            }
             LACKS_COMMITTED if !self.is_untrusted() => {
                 let committed = status.details().try_into().map(u64::from_be_bytes).ok();
                 if committed > self.network.log.last_index() {
@@ -419,6 +420,10 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
                 return Err(Unreachable::new(&std::io::Error::other("the learner is unreachable")).into());
             }
         }
+        if self.peer_state.is_refusing() {
+            // Ask with an empty message first, so that a lasting refusal does not cost a batch each time.
+            self.probe_entry(rpc.prev_log_id, &rpc, option.hard_ttl()).await?;
+        }
         if is_learner && let Some(answer) = self.probe_log(&rpc, option.hard_ttl()).await? {
             return Ok(answer);
         }
@@ -477,7 +482,7 @@ impl RaftNetwork<RegistryRaft> for ReplicaClient {
         let unreachable = if self.network.is_learner(self.id) { LEARNER_BACKOFF } else { VOTER_BACKOFF };
         // The library takes one iterator at the first failure, and uses it until a message succeeds.
         let next = move |pause: &Duration| {
-            let backoff = if peer_state.is_refusing() { REFUSED_BACKOFF } else { unreachable };
+            let backoff = if peer_state.is_refusing() { REFUSED_CALL_BACKOFF } else { unreachable };
             Some(backoff.delay_after(*pause))
         };
         openraft::network::Backoff::new(std::iter::successors(Some(UNREACHABLE_PAUSE), next))

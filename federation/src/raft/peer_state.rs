@@ -20,7 +20,7 @@ pub(crate) struct PeerState(Arc<PeerReplicationState>);
 
 #[derive(Debug, Default)]
 struct PeerReplicationState {
-    /// Whether it refused the last message with `FAILED_PRECONDITION`.
+    /// Whether it refused the last message because of its version or its registry.
     refuses: AtomicBool,
     /// The highest log index that the peer acknowledged, and to which leader. A new leader may truncate the peer's log.
     acknowledged: Mutex<Option<(LeaderId<NodeId>, u64)>>,

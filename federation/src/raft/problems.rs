@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a problem is reported after it last occurred. A gateway that refuses messages gets one every 5 s at least.
+/// How long a problem is reported after it last occurred: longer than the pause between two refused calls.
 const REPORTED_FOR: Duration = Duration::from_secs(20);
 
 /// The direction of the refused messages.

@@ -71,6 +71,8 @@ pub struct RegistryStatus {
     pub stale_since: Option<UnixMillis>,
     /// Problems that block replication, each with its remedy.
     pub problems: Vec<String>,
+    /// Whether its data directory was rolled back. It then has no vote, whatever `voters` says.
+    pub is_rolled_back: bool,
 }
 
 impl RegistryStatus {
@@ -91,7 +93,7 @@ fn stale_since(silence: Duration, patience: Duration, now: UnixMillis) -> Option
 fn status(
     metrics: &RaftMetrics<NodeId, RaftPeer>,
     stale_since: Option<UnixMillis>,
-    problems: Vec<String>,
+    lineage: &LineageCheck,
 ) -> RegistryStatus {
     let membership = metrics.membership_config.membership();
     let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -114,7 +116,8 @@ fn status(
         last_log: metrics.last_log_index.unwrap_or(0),
         applied: metrics.last_applied.map_or(0, |log| log.index),
         stale_since,
-        problems,
+        problems: lineage.problems(),
+        is_rolled_back: !lineage.may_participate(),
     }
 }
 
@@ -158,7 +161,7 @@ pub(crate) async fn publish_status(
             status(
                 &metrics,
                 stale_since(quorum.time_unacknowledged(), pace.effective_timing().election_max, now),
-                lineage.problems(),
+                &lineage,
             )
         };
         publish.send_if_modified(|known| {

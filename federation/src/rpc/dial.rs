@@ -11,7 +11,7 @@
 //! connects again with an SNI that names the right one, and the gateway that accepts this connection forwards it.
 //! Earlier versions do not know this SNI. They never share an address, so they never receive it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use isthmus_model::decision::affinity::score;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
+use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::round_trip::RoundTrip;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -140,6 +141,11 @@ impl Dialer {
 
     pub(crate) fn refusals(&self) -> &Refusals {
         &self.connector.refusals
+    }
+
+    /// Returns the `peers` that keep refusing this gateway's connections.
+    pub fn refusing_peers<'a>(&self, peers: impl Iterator<Item = (NodeId, &'a PeerAddress)>) -> BTreeSet<NodeId> {
+        self.refusals().refusing(peers)
     }
 
     /// Forgets all refusals, and retries the peers that were waiting for their turn.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_identity::tls::CredentialsLease;
+use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_runtime::delegate_write;
 use isthmus_wire::peer::Filler;
@@ -30,10 +31,11 @@ use tonic::{Code, Status};
 
 use super::peer::GatewayKey;
 use super::refusal::Refusals;
+use super::refused_calls::RefusedCalls;
 use super::route::Wire;
 use super::timers::{
-    DRAIN_TIMEOUT, IDLE_BACKOFF, IDLE_TIMEOUT, PING_DELAY, PING_TIMEOUT_FACTOR, PING_TIMEOUT_MIN, RETRY_DELAY_MIN,
-    ROUND_TRIPS_PER_CALL, URGENT_BACKOFF,
+    DRAIN_TIMEOUT, IDLE_BACKOFF, IDLE_TIMEOUT, PING_DELAY, PING_TIMEOUT_FACTOR, PING_TIMEOUT_MIN, REFUSED_CALL_BACKOFF,
+    RETRY_DELAY_MIN, ROUND_TRIPS_PER_CALL, URGENT_BACKOFF,
 };
 
 /// The link to one gateway. Clones share it.
@@ -68,6 +70,7 @@ struct LinkState {
     connection: (u64, bool),
     has_failed: bool,
     is_urgent: bool,
+    refused_votes: Option<RefusedCalls>,
     rng: StdRng,
 }
 
@@ -80,6 +83,7 @@ impl SharedLink {
             connection: (0, false),
             has_failed: false,
             is_urgent: false,
+            refused_votes: None,
             rng: StdRng::seed_from_u64(seed),
         };
         Arc::new(Self { state: Mutex::new(state), caller_waiting: Notify::new(), wakes: watch::Sender::default() })
@@ -182,6 +186,25 @@ impl PeerLink {
         self.shared.state.lock().is_urgent
     }
 
+    /// Records the peer's answer to a pre-vote.
+    pub(crate) fn record_pre_vote(&self, is_refused: bool) {
+        let connection = self.connection_id();
+        let refused = &mut self.shared.state.lock().refused_votes;
+        *refused = is_refused.then(|| RefusedCalls::after(*refused, connection, Instant::now()));
+    }
+
+    /// Whether the backoff after a refused pre-vote is over.
+    pub(crate) fn is_pre_vote_due(&self) -> bool {
+        let refused = self.shared.state.lock().refused_votes;
+        refused.is_none_or(|refused| refused.is_retry_due(self.connection_id(), Instant::now()))
+    }
+
+    /// Whether the peer keeps refusing this gateway's pre-votes.
+    #[must_use]
+    pub fn refuses_votes(&self) -> bool {
+        self.shared.state.lock().refused_votes.is_some_and(|refused| refused.is_lasting(Instant::now()))
+    }
+
     /// Returns the sequence number of the open connection, or `None` if no connection is open.
     #[must_use]
     pub fn connection_id(&self) -> Option<u64> {
@@ -258,7 +281,10 @@ impl LinkBackoff {
 
     /// Records a failure, and returns the pause before the next attempt.
     pub(crate) fn next_retry_delay(&mut self) -> Duration {
-        let backoff = if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF };
+        self.next_delay(if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF })
+    }
+
+    fn next_delay(&mut self, backoff: Backoff) -> Duration {
         let outage = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         self.link.jitter(backoff.delay(outage))
     }
@@ -279,6 +305,12 @@ impl LinkBackoff {
     pub async fn wait_after_failure_at_least(&mut self, interval: impl Future<Output = ()>) {
         let pause = self.next_retry_delay();
         self.wait_unless_woken(pause, interval).await;
+    }
+
+    /// Records that the peer has refused a call, and waits for the next attempt.
+    pub async fn wait_after_refusal(&mut self) {
+        let pause = self.next_delay(REFUSED_CALL_BACKOFF);
+        self.sleep_unless_woken(pause).await;
     }
 
     /// Waits for `delay`, or until the link is woken.

@@ -2,16 +2,17 @@
 //!
 //! A connection to an unreachable peer costs a few small packets, but a refused one costs a TLS handshake of about
 //! 6 kB, and the loops of a former voter ask for twenty a second. A lasting refusal must cost less than 1 GB a month,
-//! or 23 kB a minute: two membership checks, and the one attempt that is allowed here.
+//! or 23 kB a minute: three handshakes, which the membership checks share with the attempts here.
 //!
 //! | state of a [`Target`] | a connection attempt |
 //! | --- | --- |
 //! | accepts, or is unreachable | is made |
 //! | has refused for less than [`REFUSAL_GRACE`] | is made |
 //! | has refused for longer | waits for its turn, or a sign of life; fails with the last reason meanwhile |
-//! | has not accepted, and this gateway has been excluded for [`REFUSAL_GRACE`] | waits for its turn |
+//! | has not accepted, and this gateway has been excluded for [`REFUSAL_GRACE`] | waits for a rarer turn |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,14 +23,18 @@ use isthmus_identity::VerifyError;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::NODES_MAX;
+use isthmus_model::registry::node::NodeId;
 use isthmus_runtime::delegate_write;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tokio_rustls::rustls;
+use tonic::Status;
 
-use super::peer::GatewayKey;
-use super::timers::{REFUSAL_GRACE, REFUSAL_TTL, REFUSED_ATTEMPT_INTERVAL, REFUSED_TARGET_BACKOFF};
+use super::peer::{GatewayKey, PeerAddress};
+use super::timers::{
+    EXCLUDED_ATTEMPT_INTERVAL, REFUSAL_GRACE, REFUSAL_TTL, REFUSED_ATTEMPT_INTERVAL, REFUSED_TARGET_BACKOFF,
+};
 
 /// The most targets that are recorded: a few addresses for each gateway. Further ones are not limited.
 const TARGETS_MAX: usize = 8 * NODES_MAX;
@@ -102,6 +107,10 @@ impl RefusedTarget {
         }
     }
 
+    fn has_expired(&self, now: Instant) -> bool {
+        now >= self.asked_at + REFUSAL_TTL
+    }
+
     /// Whether its own pause is over. After a turn, it leaves one to each of the `waiting` targets, so that an eager
     /// loop cannot take them all.
     fn is_due(&self, waiting: u32, now: Instant) -> bool {
@@ -112,10 +121,9 @@ impl RefusedTarget {
 }
 
 impl RefusalTable {
-    /// Whether `target` is presumed to refuse. Otherwise each peer of a large federation would get a grace of its own.
-    fn is_excluded_by(&self, target: &Target, now: Instant) -> bool {
+    /// Whether `peer` is presumed to refuse. Otherwise each peer of a large federation would get a grace of its own.
+    fn is_excluded_by(&self, peer: &GatewayKey, now: Instant) -> bool {
         let Some(exclusion) = &self.exclusion else { return false };
-        let Some(peer) = target.peer() else { return false };
         now >= exclusion.since + REFUSAL_GRACE && peer.0 != exclusion.cluster && !self.accepting.contains(peer)
     }
 
@@ -127,10 +135,9 @@ impl RefusalTable {
     }
 
     fn admit(&mut self, target: &Target, now: Instant) -> Result<(), String> {
-        self.targets.retain(|_, refused| now < refused.asked_at + REFUSAL_TTL);
-        if self.is_excluded_by(target, now)
-            && let Some(refused) = self.entry(target, EXCLUDED, now)
-        {
+        self.targets.retain(|_, refused| !refused.has_expired(now));
+        let is_excluded = target.peer().is_some_and(|peer| self.is_excluded_by(peer, now));
+        if is_excluded && let Some(refused) = self.entry(target, EXCLUDED, now) {
             refused.is_lasting = true;
             // The membership check notices the end of an exclusion.
             refused.has_sign_of_life = false;
@@ -142,7 +149,8 @@ impl RefusalTable {
 
         let has_sign_of_life = std::mem::take(&mut refused.has_sign_of_life);
         if refused.is_lasting && !has_sign_of_life {
-            let is_turn_free = self.attempted_at.is_none_or(|at| now >= at + REFUSED_ATTEMPT_INTERVAL);
+            let interval = if is_excluded { EXCLUDED_ATTEMPT_INTERVAL } else { REFUSED_ATTEMPT_INTERVAL };
+            let is_turn_free = self.attempted_at.is_none_or(|at| now >= at + interval);
             if !is_turn_free || !refused.is_due(waiting, now) {
                 return Err(refused.reason.clone());
             }
@@ -169,6 +177,20 @@ impl Refusals {
     /// The reason of its last refusal, if the attempt has to wait.
     pub(crate) fn admit(&self, target: &Target) -> Result<(), String> {
         self.0.lock().admit(target, Instant::now())
+    }
+
+    /// Returns the `peers` that keep refusing this gateway on some route, or are presumed to.
+    pub(super) fn refusing<'a>(&self, peers: impl Iterator<Item = (NodeId, &'a PeerAddress)>) -> BTreeSet<NodeId> {
+        let now = Instant::now();
+        let table = self.0.lock();
+        let lasting = table.targets.iter().filter(|(_, refused)| refused.is_lasting && !refused.has_expired(now));
+        let lasting: BTreeSet<_> = lasting.filter_map(|(target, _)| target.peer()).collect();
+        if lasting.is_empty() && table.exclusion.is_none() {
+            return BTreeSet::new();
+        }
+
+        let is_refusing = |peer: GatewayKey| lasting.contains(&peer) || table.is_excluded_by(&peer, now);
+        peers.filter(|(_, peer)| is_refusing(peer.key())).map(|(id, _)| id).collect()
     }
 
     /// Records that `target` has refused this gateway, or is not the expected server.
@@ -217,7 +239,11 @@ impl Refusals {
 
     /// Records that the federation does not accept this gateway of `cluster`.
     pub(crate) fn begin_exclusion(&self, cluster: &ClusterName) {
-        self.0.lock().exclusion.get_or_insert_with(|| Exclusion { since: Instant::now(), cluster: cluster.clone() });
+        let now = Instant::now();
+        let mut table = self.0.lock();
+        table.exclusion.get_or_insert_with(|| Exclusion { since: now, cluster: cluster.clone() });
+        // The membership check counts as the first turn.
+        table.attempted_at.get_or_insert(now);
     }
 
     /// Ends the exclusion, and returns whether there was one.
@@ -259,6 +285,12 @@ impl Refusals {
 
 fn is_tls_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>())
+}
+
+/// Whether a call has failed in its TLS handshake, by an alert or an invalid message.
+pub(crate) fn has_tls_cause(status: &Status) -> bool {
+    let causes = std::iter::successors(status.source(), |error| (*error).source());
+    causes.filter_map(|cause| cause.downcast_ref()).any(is_tls_error)
 }
 
 /// A connection that reports whether the server has accepted it. In TLS 1.3, the client's handshake ends before the

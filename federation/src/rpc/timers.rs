@@ -48,12 +48,17 @@ pub(crate) const IDLE_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: se
 pub(crate) const REFUSAL_GRACE: Duration = secs(30);
 /// The time between two attempts, for all lasting refusals together.
 pub(crate) const REFUSED_ATTEMPT_INTERVAL: Duration = secs(60);
+/// That time for the peers of an excluded gateway, whose membership check retries in their place.
+pub(crate) const EXCLUDED_ATTEMPT_INTERVAL: Duration = secs(300);
 /// The pause for a single target that refuses. It grows, because every member that watches a foreign address adds to
 /// the traffic there.
 pub(crate) const REFUSED_TARGET_BACKOFF: Backoff =
     Backoff { min: REFUSED_ATTEMPT_INTERVAL, max: secs(300), divisor: 2 };
 /// The time after which a refusal is forgotten if no loop has asked for its target.
 pub(crate) const REFUSAL_TTL: Duration = IDLE_BACKOFF.max.saturating_mul(2);
+/// The backoff for a call that a peer refuses on an open connection, because of its version or its registry. It costs
+/// no handshake: the maximum keeps the connection open, and the problem listed at both gateways.
+pub(crate) const REFUSED_CALL_BACKOFF: Backoff = Backoff { min: RETRY_DELAY_MIN, max: secs(12), divisor: 4 };
 
 // Heartbeats
 
@@ -186,4 +191,5 @@ const _: () = {
     let first_hedge = DIAL_BACK_HEDGE_DELAYS[0].as_millis();
     assert!(first_hedge < RELAY_STALL_TIMEOUT.as_millis(), "one lost dial-back is no reason to avoid a relay");
     assert!(QUIET_HEARTBEAT.as_millis() < SPARE_AGE_MAX.as_millis(), "heartbeats drive the replacement of spares");
+    assert!(REFUSED_CALL_BACKOFF.max.as_millis() < IDLE_TIMEOUT.as_millis(), "a refused call needs no handshake");
 };

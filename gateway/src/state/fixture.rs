@@ -131,6 +131,7 @@ fn status() -> RegistryStatus {
         applied: 9,
         stale_since: Some(UnixMillis(now.0 - 12_000)),
         problems: Vec::new(),
+        is_rolled_back: false,
     }
 }
 

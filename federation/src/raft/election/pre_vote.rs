@@ -13,10 +13,11 @@ use isthmus_wire::peer::election_client::ElectionClient;
 use isthmus_wire::peer::{Candidacy, Claim, Confirmation, Opinion, Standing, election_server};
 use openraft::CommittedLeaderId;
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::state::{DISTANCE_FRESH, Election, voters};
 use crate::raft::leadership::{Leadership, confirms_claim};
+use crate::raft::lineage::is_taken_over;
 use crate::raft::message;
 use crate::raft::types::LogId;
 use crate::rpc::caller::{self, GatewayCaller};
@@ -83,8 +84,12 @@ impl Election {
         peer: &RaftPeer,
         last: Option<LogId>,
     ) -> Option<Opinion> {
-        let address = peer.0.as_ref()?;
-        let mut client = ElectionClient::new(self.dialer.channel(address));
+        let link = self.dialer.link(peer.0.as_ref()?);
+        if !link.is_pre_vote_due() {
+            return None;
+        }
+
+        let mut client = ElectionClient::new(link.channel());
         let asked = Instant::now();
         let answer = timeout(
             self.pace.effective_timing().heartbeat,
@@ -92,11 +97,13 @@ impl Election {
         )
         .await
         .ok()?;
+        link.record_pre_vote(answer.as_ref().is_err_and(is_refusal));
+
         match answer {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
                 // Measure the round trip on pre-votes, because AppendEntries latency includes disk writes.
-                self.dialer.link(address).record_round_trip(asked.elapsed());
+                link.record_round_trip(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
                     self.record_distance(voter, Duration::from_micros(micros));
@@ -128,6 +135,11 @@ impl Election {
     pub(super) fn own_distance(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Option<Duration> {
         median(self.round_trips(own, voters).into_iter().collect::<Option<_>>()?)
     }
+}
+
+/// Whether a voter has another registry than the candidate, or one without it.
+fn is_refusal(status: &Status) -> bool {
+    matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied) || is_taken_over(status)
 }
 
 /// The median of round trips.
