@@ -154,7 +154,7 @@ impl Host {
         })
     }
 
-    fn data(&self) -> DataDir {
+    pub(crate) fn data(&self) -> DataDir {
         DataDir::open(self.dir.path()).expect("opens")
     }
 

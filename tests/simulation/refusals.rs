@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
 use isthmus_federation::link::ping;
+use isthmus_federation::member;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::{Connect, DialRoute};
 use isthmus_federation::serve::{self, PeerStream, RpcLimits};
@@ -24,12 +25,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::host::{address, federation};
+use crate::host::{Host, PATIENCE, address, federation};
 use crate::world::{World, simulate};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// 1 GB a month is 23 kB a minute, and a refused connection takes up to 7 kB.
 const CONNECTIONS_PER_MINUTE_MAX: usize = 3;
+/// Half of those 23 kB. The rest is for packet headers and health streams.
+const PAYLOAD_PER_MINUTE_MAX: u64 = 11_500;
 /// The time that docs/how-to/remove-a-cluster.md states for `fence --undo`, plus the time to add a replica.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(35);
 
@@ -76,6 +79,53 @@ fn learner_that_is_fenced_while_running_dials_rarely_and_returns_after_undo() {
         sleep(Duration::from_secs(5)).await;
         let learner = world.handle(0).status().borrow().learners[0] as usize - 1;
         fence_and_undo(world, learner, false).await;
+    });
+}
+
+#[test]
+fn fenced_cluster_with_two_gateways_dials_no_more_than_with_one() {
+    simulate(4, async |world| {
+        world.setting.follows_trust = true;
+        world.found(4).await;
+        let mut sibling = Host::new(4, "c3", "gw-2", "r0", &world.setting);
+        sibling.join(&world.mint(0, "c3", 1).await, PATIENCE).await.expect("it joins");
+        sibling.start().await;
+        world.hosts.push(sibling);
+        sleep(Duration::from_secs(5)).await;
+
+        let cluster = world.hosts[3].name.cluster.clone();
+        let fence = Command::Fence { cluster: cluster.clone(), why: "lost".to_owned() };
+        world.handle(0).propose(fence).await.expect("agreed");
+        sleep(MINUTE).await;
+        let dials = || world.hosts[3..].iter().map(|host| host.dials.load(Ordering::Relaxed)).sum::<usize>();
+        let before = dials();
+        sleep(2 * MINUTE).await;
+        assert!((1..=2 * CONNECTIONS_PER_MINUTE_MAX).contains(&(dials() - before)), "{}", dials() - before);
+
+        world.handle(0).propose(Command::Unfence { cluster }).await.expect("agreed");
+        assert!(world.write_everywhere("back").await < 2 * RETURN_TIME_MAX);
+    });
+}
+
+#[test]
+fn voter_that_missed_a_recovery_exchanges_few_bytes_and_keeps_reporting_it() {
+    simulate(3, async |world| {
+        world.setting.follows_trust = true;
+        world.found(3).await;
+        sleep(Duration::from_secs(5)).await;
+        world.hosts[2].crash(usize::MAX).await;
+        world.hosts[0].crash(usize::MAX).await;
+        member::recover(&world.hosts[0].name, &world.hosts[0].data()).expect("recovered");
+        world.hosts[0].start().await;
+
+        sleep(MINUTE).await;
+        let bytes = || world.setting.wan.carried(0, 1) + world.setting.wan.carried(1, 0);
+        let before = bytes();
+        for _ in 0..120 {
+            sleep(Duration::from_secs(1)).await;
+            assert!(world.handle(1).status().borrow().problems.concat().contains("registry discard"));
+        }
+        assert!(bytes() - before < 2 * PAYLOAD_PER_MINUTE_MAX, "{} bytes in two minutes", bytes() - before);
     });
 }
 

@@ -20,6 +20,7 @@ use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, JoinRequest};
 use tokio::time::Instant;
+use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Code, Request};
 
@@ -263,7 +264,7 @@ async fn request_admission(
                 "version 0.2.0 needs an address of this gateway: upgrade the federation, or set `advertise`".to_owned();
             EnrollError::Unreachable { last }
         } else if was_closed(&status) {
-            // A gateway closes a connection whose SNI names another federation.
+            // A gateway closes a connection whose SNI names another federation, up to version 0.4.0 without an alert.
             let federation = &token.federation;
             EnrollError::Unreachable { last: format!("it closed the connection: is it a gateway of {federation}?") }
         } else {
@@ -281,12 +282,15 @@ async fn request_admission(
     }
 }
 
-/// Whether the contact accepted the connection and closed it without a reply.
+/// Whether the contact accepted the connection and closed it without a reply, or for its unknown SNI.
 fn was_closed(status: &tonic::Status) -> bool {
     let status: &(dyn std::error::Error + 'static) = status;
     let errors = std::iter::successors(Some(status), |error| error.source());
-    let mut kinds = errors.filter_map(|error| error.downcast_ref::<std::io::Error>()).map(std::io::Error::kind);
-    kinds.any(|kind| matches!(kind, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset))
+    let unknown_name = rustls::Error::AlertReceived(rustls::AlertDescription::UnrecognisedName);
+    errors.filter_map(|error| error.downcast_ref::<std::io::Error>()).any(|error| {
+        matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset)
+            || error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown_name)
+    })
 }
 
 #[cfg(test)]

@@ -74,13 +74,16 @@ impl readmission_server::Readmission for ReadmissionService {
     async fn inquire(&self, request: Request<Inquiry>) -> Result<Response<InquiryReply>, Status> {
         let Inquiry { node, key, founded_at, readmission } = request.into_inner();
         let registry = self.registry.borrow().clone();
-        if registry.predates_node(node) || self.quorum.age().is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX) {
+        if self.quorum.age().is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX) {
             return Err(Status::unavailable("the contacted gateway cannot reach a quorum"));
         }
         if founded_at.is_some() && founded_at != self.proposer.local.lineage.founded_at() {
             return Err(Status::failed_precondition(
                 "the contacted gateway belongs to a separately founded federation of the same name",
             ));
+        }
+        if registry.predates_node(node) {
+            return Err(Status::failed_precondition("the contacted gateway's registry has no record of this gateway"));
         }
         let key = Digest(key.try_into().map_err(|_| Status::invalid_argument("key: expected 32 bytes"))?);
         let result = if readmission.is_empty() {

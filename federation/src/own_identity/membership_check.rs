@@ -27,7 +27,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::readmission_client::ReadmissionClient;
 use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsRequest};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::ClientConfig;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -36,9 +36,11 @@ use super::{IdentityStatus, SharedIdentity};
 use crate::member::data_dir::DataDirError;
 use crate::node::Handle;
 use crate::raft::signature::sign_readmission;
+use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::{ALPN_H2, root_cause, tls_channel};
-use crate::rpc::refusal::Target;
+use crate::rpc::refusal::{Target, has_tls_cause};
 use crate::rpc::route::Connect;
+use crate::rpc::timers::REFUSAL_GRACE;
 
 /// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
 const HOSTS_PER_ROUND: usize = 8;
@@ -48,8 +50,15 @@ const ROUNDS_PER_SECOND_OPINION: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between rounds of membership checks. It grows, because all gateways run these checks when the quorum is
-/// lost. The maximum is also the time until a gateway notices that its fence was lifted.
+/// lost.
 const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
+/// The interval between the membership checks of a fenced cluster, of all its gateways together. A check takes 6 kB.
+const FENCED_INQUIRY_INTERVAL: Duration = Duration::from_secs(30);
+/// That interval for any other refusal. A request for certificates makes a check larger.
+const REFUSED_INQUIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval between membership checks that are unlikely to bring news: the gateway knows that its cluster has left,
+/// or it is a member whose replication waits for an operator.
+const FUTILE_INQUIRY_INTERVAL: Duration = Duration::from_secs(600);
 /// The interval between membership checks on a healthy gateway. They are needed because a takeover may have superseded
 /// the quorum that the gateway follows.
 const IDLE_INQUIRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -107,6 +116,22 @@ struct ReadmissionPeer {
     missed_rotation: bool,
 }
 
+/// The result of one round of membership checks.
+#[derive(Default)]
+struct RoundOutcome {
+    refusal: Option<Refusal>,
+    /// The reason why needed certificates were not issued.
+    renewal_error: Option<String>,
+    /// Whether a member with a quorum has confirmed this gateway, and it needs no certificates.
+    is_confirmed: bool,
+}
+
+impl RoundOutcome {
+    fn unrenewed(why: impl ToString) -> Self {
+        Self { renewal_error: Some(why.to_string()), ..Self::default() }
+    }
+}
+
 impl MembershipChecker<'_> {
     pub(super) async fn run(self) {
         let mut status = self.handle.status();
@@ -116,8 +141,9 @@ impl MembershipChecker<'_> {
             timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates_node(self.node)))
                 .await;
         let mut refused_by = None;
+        let mut blocked_since = None;
         for round in 0.. {
-            let (refusal, renewal_error) = self.query_peers(round, &mut refused_by).await;
+            let RoundOutcome { refusal, renewal_error, is_confirmed } = self.query_peers(round, &mut refused_by).await;
             let before = self.standing.borrow().clone();
             let after = IdentityStatus { is_checked: true, refusal, renewal_error, ..before.clone() };
             let problem = after.problem(clock::now().into());
@@ -125,7 +151,19 @@ impl MembershipChecker<'_> {
                 tracing::error!("{problem}");
             }
             self.standing.send_replace(after);
-            if problem.is_none() && status.borrow().stale_since.is_none() {
+
+            let replica = status.borrow().clone();
+            let is_blocked = is_confirmed && is_replication_blocked(&replica);
+            blocked_since = is_blocked.then(|| blocked_since.unwrap_or_else(Instant::now));
+            if refused_by.is_some() && pause == RETRY_BACKOFF.max {
+                pause = self.pause_after_lasting_refusal();
+            } else if blocked_since.is_some_and(|since| since.elapsed() >= REFUSAL_GRACE) {
+                pause = RETRY_BACKOFF.min;
+                tokio::select! {
+                    _ = status.wait_for(|status| !is_replication_blocked(status)) => {}
+                    () = clock::pause(FUTILE_INQUIRY_INTERVAL) => {}
+                }
+            } else if problem.is_none() && replica.stale_since.is_none() {
                 pause = RETRY_BACKOFF.min;
                 tokio::select! {
                     _ = status.wait_for(|status| status.stale_since.is_some()) => {}
@@ -139,6 +177,22 @@ impl MembershipChecker<'_> {
                 () = clock::pause(pause) => {}
             }
             pause = RETRY_BACKOFF.delay_after(pause);
+        }
+    }
+
+    /// Returns a pause that makes the cost of a refused cluster independent of the number of its gateways.
+    fn pause_after_lasting_refusal(&self) -> Duration {
+        let registry = self.handle.registry().borrow().clone();
+        let cluster = self.handle.cluster();
+        let gateways = match registry.departed().get(cluster) {
+            Some(departure) if !registry.clusters().contains(cluster) => departure.nodes.len(),
+            _ => registry.members().filter(|(_, node)| node.cluster == *cluster).count().max(1),
+        };
+        let refusal = self.standing.borrow().refusal.clone();
+        match refusal {
+            _ if gateways == 0 => FUTILE_INQUIRY_INTERVAL,
+            Some(Refusal::Fenced { .. }) => FENCED_INQUIRY_INTERVAL * gateways as u32,
+            _ => REFUSED_INQUIRY_INTERVAL * gateways as u32,
         }
     }
 
@@ -161,11 +215,9 @@ impl MembershipChecker<'_> {
             .collect()
     }
 
-    fn endpoints_of_round(&self, registry: &Registry, round: usize) -> Vec<JoinEndpoint> {
-        let hosts = self.hosts_to_query(registry);
-        let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
+    fn endpoints(&self, registry: &Registry) -> Vec<JoinEndpoint> {
         let mut endpoints = Vec::new();
-        for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
+        for host in self.hosts_to_query(registry) {
             for connector in 0..self.dial_options.connectors.len() {
                 endpoints.push(JoinEndpoint { host: host.clone(), connector });
             }
@@ -173,25 +225,20 @@ impl MembershipChecker<'_> {
         endpoints
     }
 
-    /// Queries one round of peers. Returns the federation's refusal, or the reason why needed certificates were not
-    /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
+    /// Queries one round of peers. A confirmation does not end the round, because that peer may have missed a takeover.
     ///
     /// `refused_by` is the member that refused or deferred this gateway in the last round. It replaces the round.
-    async fn query_peers(
-        &self,
-        round: usize,
-        refused_by: &mut Option<JoinEndpoint>,
-    ) -> (Option<Refusal>, Option<String>) {
+    async fn query_peers(&self, round: usize, refused_by: &mut Option<JoinEndpoint>) -> RoundOutcome {
         let registry = self.handle.registry().borrow().clone();
         let wants_second_opinion = refused_by.is_some() && round.is_multiple_of(ROUNDS_PER_SECOND_OPINION);
         if wants_second_opinion && self.is_expired() && self.renew_via_next_member(&registry, round).await {
             *refused_by = None;
-            return (None, None);
+            return RoundOutcome::default();
         }
 
         let endpoints = match refused_by.take() {
             Some(endpoint) => vec![endpoint],
-            None => self.endpoints_of_round(&registry, round),
+            None => in_turn(&self.endpoints(&registry), round, HOSTS_PER_ROUND * self.dial_options.connectors.len()),
         };
         let mut asked = FuturesUnordered::new();
         for endpoint in &endpoints {
@@ -199,6 +246,7 @@ impl MembershipChecker<'_> {
             asked.push(async move { (endpoint, reaching.await) });
         }
         let mut is_lapsed = self.is_expired();
+        let mut is_confirmed = false;
         let mut failures = BTreeSet::new();
         let mut refusal = self.standing.borrow().refusal.clone();
         while let Some((endpoint, reached)) = asked.next().await {
@@ -209,6 +257,7 @@ impl MembershipChecker<'_> {
                 }
                 Ok(_) => {
                     refusal = None;
+                    is_confirmed = true;
                     self.standing.send_modify(|standing| standing.is_checked = true);
                     continue;
                 }
@@ -218,26 +267,27 @@ impl MembershipChecker<'_> {
                 *refused_by = Some(endpoint.clone());
             }
             match result {
-                Ok(()) => return (None, None),
-                Err(InquiryError::Refused(refusal)) => return (Some(refusal), None),
+                Ok(()) => return RoundOutcome::default(),
+                Err(InquiryError::Refused(refusal)) => {
+                    return RoundOutcome { refusal: Some(refusal), ..RoundOutcome::default() };
+                }
                 Err(InquiryError::Unsigned) if registry.are_last_key_holders(&[self.node].into()) => {
-                    return (
-                        None,
-                        Some("no other gateway has the root's key: run `isthmus registry takeover` here".to_owned()),
+                    return RoundOutcome::unrenewed(
+                        "no other gateway has the root's key: run `isthmus registry takeover` here",
                     );
                 }
-                Err(unsigned @ InquiryError::Unsigned) => return (None, Some(unsigned.to_string())),
+                Err(unsigned @ InquiryError::Unsigned) => return RoundOutcome::unrenewed(unsigned),
                 Err(setback) => drop(failures.insert(format!("{} ({setback})", endpoint.host))),
             }
         }
-        (refusal, is_lapsed.then(|| format!("it has tried [{}]", Vec::from_iter(failures).join(", "))))
+        let renewal_error = is_lapsed.then(|| format!("it has tried [{}]", Vec::from_iter(failures).join(", ")));
+        RoundOutcome { refusal, renewal_error, is_confirmed: is_confirmed && !is_lapsed }
     }
 
     /// Asks one member for certificates, another one each time. Returns whether it has issued them.
     async fn renew_via_next_member(&self, registry: &Arc<Registry>, round: usize) -> bool {
-        let endpoints = self.endpoints_of_round(registry, 0);
-        let turn = round / ROUNDS_PER_SECOND_OPINION % endpoints.len().max(1);
-        let Some(endpoint) = endpoints.get(turn) else { return false };
+        let next = in_turn(&self.endpoints(registry), round / ROUNDS_PER_SECOND_OPINION, 1);
+        let Some(endpoint) = next.first() else { return false };
         match self.query_unless_foreign(registry, endpoint).await {
             Ok(contact) => self.renew_certificates_via(registry, contact).await.is_ok(),
             Err(_) => false,
@@ -395,13 +445,24 @@ impl MembershipChecker<'_> {
     }
 }
 
+/// Whether the replica gets no heartbeats for a known reason, such as another lineage or an incompatible version.
+fn is_replication_blocked(status: &RegistryStatus) -> bool {
+    status.stale_since.is_some() && !status.problems.is_empty()
+}
+
+/// Returns up to `count` of `all`. Each turn continues where the previous one has ended.
+fn in_turn<T: Clone>(all: &[T], turn: usize, count: usize) -> Vec<T> {
+    let first = turn * count % all.len().max(1);
+    all.iter().cycle().skip(first).take(count.min(all.len())).cloned().collect()
+}
+
 /// Whether an inquiry has failed because its server is not a member of this gateway's federation, as far as it knows.
 fn is_foreign(status: &Status) -> bool {
     match VerifyError::find_in(status) {
         // This member's answer counts as soon as this gateway loses its quorum.
         Some(VerifyError::Unexpected(_)) => false,
         Some(_) => true,
-        None => status.code() == Code::FailedPrecondition,
+        None => status.code() == Code::FailedPrecondition || has_tls_cause(status),
     }
 }
 

@@ -230,9 +230,8 @@ impl ListenerState {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
                 self.metrics().count_failed_handshake(FailureReason::Name);
                 // The alert tells a gateway that it has the wrong address, so that it backs off. After a plain close it
-                // would assume a load balancer whose gateway restarts. A service may be named `gateway` too, and gets
-                // no alert.
-                if sni.starts_with("gateway.") && !sni.contains(".svc.") {
+                // would assume a load balancer whose gateway restarts. A service of either name gets no alert.
+                if (sni.starts_with("gateway.") || sni.starts_with("join.")) && !sni.contains(".svc.") {
                     let _ = admitted.stream.write_all(&UNRECOGNIZED_NAME_ALERT).await;
                 }
             }

@@ -110,6 +110,12 @@ impl VirtualWan {
         }
     }
 
+    /// Returns the number of bytes that one machine has sent to another.
+    #[must_use]
+    pub fn carried(&self, from: MachineId, to: MachineId) -> u64 {
+        self.0.lock().lane(from, to).carried()
+    }
+
     /// Opens a connection.
     ///
     /// # Errors

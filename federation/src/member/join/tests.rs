@@ -1,6 +1,7 @@
 use std::net::SocketAddr;
 
 use isthmus_model::value::digest::Digest;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -35,19 +36,24 @@ async fn refusal(token: &BearerToken) -> String {
 
 #[tokio::test]
 async fn contact_that_closes_the_connection_gets_a_wrong_federation_hint() {
-    let contact = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let token = token("us-west", contact.local_addr().expect("bound"));
-    // A gateway of another federation: it closes on a name that is not its own.
-    let hang_up = async {
-        loop {
-            drop(contact.accept().await);
-        }
-    };
-    let message = tokio::select! {
-        message = refusal(&token) => message,
-        () = hang_up => unreachable!("it never ends"),
-    };
-    assert!(message.contains("it closed the connection: is it a gateway of acme.mesh?"), "{message}");
+    // No reply, and the TLS alert `unrecognized_name`.
+    for reply in [&[][..], &[21, 3, 3, 0, 2, 2, 112]] {
+        let contact = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let token = token("us-west", contact.local_addr().expect("bound"));
+        // A gateway of another federation: it closes on a name that is not its own.
+        let hang_up = async {
+            loop {
+                let (mut stream, _) = contact.accept().await.expect("a client");
+                assert_ne!(stream.read(&mut [0; 4_096]).await.expect("a ClientHello"), 0);
+                stream.write_all(reply).await.expect("written");
+            }
+        };
+        let message = tokio::select! {
+            message = refusal(&token) => message,
+            () = hang_up => unreachable!("it never ends"),
+        };
+        assert!(message.contains("it closed the connection: is it a gateway of acme.mesh?"), "{message}");
+    }
 }
 
 #[tokio::test]

@@ -215,3 +215,19 @@ async fn relay_counts_an_unknown_cluster_as_a_failure_but_not_a_detached_member(
         assert_eq!(port.failed(FailureReason::Name), failures, "{name}");
     }
 }
+
+#[tokio::test]
+async fn only_gateways_of_another_federation_get_an_alert_for_an_unknown_name() {
+    let port = Port::serve();
+    for (name, gets_alert) in [
+        ("gateway.us-east.other.mesh", true),
+        ("join.other.mesh", true),
+        ("gateway.shop.svc.us-east.acme.mesh", false),
+        ("join.shop.svc.us-east.acme.mesh", false),
+        ("gw-1.gateway.unknown.acme.mesh", false),
+    ] {
+        let stream = port.connect(SOMEBODY, b"").await;
+        let error = port.client.connect(ServerName::try_from(name).expect("a name"), stream).await.expect_err("closed");
+        assert_eq!(error.to_string().contains("UnrecognisedName"), gets_alert, "{name}: {error}");
+    }
+}
