@@ -158,3 +158,29 @@ fn no_seed_loses_a_path_or_calls_a_reachable_gateway_down() {
         oracle.check()
     });
 }
+
+#[test]
+fn calls_of_a_refused_guest_send_nothing_and_resume_as_soon_as_its_gateway_is_accepted() {
+    let [guest, ..] = GUESTS;
+    let [hub, ..] = VOTERS;
+    Network::run(0, async |network| {
+        let topology = Topology::start(network);
+        let _demand = topology.add_demand(guest, hub);
+        assert!(topology.call(guest, hub).await);
+
+        topology.sites.set_fence(Some(guest));
+        topology.keep_calling(guest, hub, Duration::from_secs(50)).await;
+        let messages = || topology.network.traffic_of(topology.gateway(guest).pid).0;
+        let before = messages();
+        assert!(!topology.call(guest, hub).await);
+        // The client's request, the response, and the ends of their connection. A refused session takes dozens.
+        assert!(messages() - before <= 5, "{} messages", messages() - before);
+
+        topology.sites.set_fence(None);
+        let mut peers = topology.gateway(guest).peers;
+        let accepted = peers.wait_for(|peers| peers[&hub].has_health_stream());
+        assert!(tokio::time::timeout(Duration::from_secs(120), accepted).await.is_ok());
+        sleep(Duration::from_millis(100)).await;
+        assert!(topology.call(guest, hub).await);
+    });
+}

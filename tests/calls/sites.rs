@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use super::federation::EAST_WEST;
 use super::gateway::{self, Member};
 
+const FEDERATION: &str = "acme.mesh";
 const GATEWAY: &str = "gw-1";
 const LOCALITY: &str = "r1";
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -36,6 +37,7 @@ pub(super) struct Sites {
     /// Changes reach all gateways at once.
     registry: watch::Sender<Arc<Registry>>,
     voters: Vec<NodeId>,
+    root: Vec<u8>,
     /// Each gateway's identity and data directory, which outlast a restart.
     machines: Vec<(LiveIdentity, TempDir)>,
 }
@@ -43,9 +45,14 @@ pub(super) struct Sites {
 impl Sites {
     /// Founds a federation of `size` gateways. `has_address` says which of them advertise one.
     pub(super) fn found(size: usize, voters: Vec<NodeId>, has_address: impl Fn(NodeId) -> bool) -> Self {
-        let federation: FederationDomain = "acme.mesh".parse().expect("valid");
+        let federation: FederationDomain = FEDERATION.parse().expect("valid");
         let root = RootAuthority::create(&federation, SystemTime::now()).expect("a root");
-        let mut sites = Self { registry: watch::Sender::default(), voters, machines: Vec::new() };
+        let mut sites = Self {
+            registry: watch::Sender::default(),
+            voters,
+            root: root.certificate().to_vec(),
+            machines: Vec::new(),
+        };
 
         for node in 1..=size as NodeId {
             let key = PrivateKey::generate().expect("a key");
@@ -103,6 +110,16 @@ impl Sites {
         let east_west = SocketAddr::new(address, EAST_WEST);
         let locality = LOCALITY.parse().expect("valid");
         self.apply(node, Command::UpdateNode { node, east_west, advertised: Vec::new(), control: None, locality });
+    }
+
+    /// Makes all other gateways deny the key of `fenced`, which does not learn of it. `None` lifts the fence.
+    pub(super) fn set_fence(&self, fenced: Option<NodeId>) {
+        let key = fenced.and_then(|node| self.machines[node as usize - 1].0.key());
+        let denied = Arc::new(key.iter().map(|key| key.digest()).collect());
+        for (_, (identity, _)) in (1..).zip(&self.machines).filter(|(node, _)| Some(*node) != fenced) {
+            let trust = TrustBundle::new(FEDERATION.parse().expect("valid"), vec![self.root.clone()]).expect("valid");
+            identity.set_trust(trust.with_denied(Arc::clone(&denied)));
+        }
     }
 
     pub(super) fn registry(&self) -> Arc<Registry> {

@@ -183,12 +183,15 @@ impl LinkDriver {
     }
 
     fn sample_links(&self) -> BTreeMap<NodeId, LinkSample> {
-        let sample = |channel: &MemberChannel| LinkSample {
+        let refusing = self.dialer.refusing_peers(self.channels.iter().map(|(id, channel)| (*id, &channel.address)));
+        let sample = |id, channel: &MemberChannel| LinkSample {
             round_trip: channel.link.round_trip(),
             default_address: self.dialer.default_address(&channel.address),
             has_dial_failed: channel.link.take_failure(),
+            refuses_connections: refusing.contains(id),
+            refuses_votes: channel.link.refuses_votes(),
         };
-        self.channels.iter().map(|(id, channel)| (*id, sample(channel))).collect()
+        self.channels.iter().map(|(id, channel)| (*id, sample(id, channel))).collect()
     }
 
     fn apply_changes(&mut self) {

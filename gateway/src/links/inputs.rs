@@ -67,8 +67,9 @@ impl InputChannels {
     /// Returns the inputs of a decision. `control` is the control port's address, whose IP may be unspecified.
     pub(super) fn read(&mut self, registry: Arc<Registry>, table: &PeerTable, mut control: SocketAddr) -> LinkInputs {
         let date = SystemTime::now().into();
-        let RegistryStatus { leader, voters, .. } = self.status.borrow().clone();
+        let RegistryStatus { node, leader, mut voters, is_rolled_back, .. } = self.status.borrow().clone();
         self.decided_on = (registry.clone(), leader, voters.clone());
+        voters.retain(|voter| !is_rolled_back || *voter != node);
         // Every gateway watches the leader, and the voters watch each other. So the version of an absent gateway
         // reaches all gateways if any voter has it.
         self.protocols.adopt_from_voters(&voters, &registry, table, date);

@@ -106,6 +106,10 @@ pub(super) struct LinkSample {
     pub(super) default_address: SocketAddr,
     /// Whether a dial has failed since the last sample.
     pub(super) has_dial_failed: bool,
+    /// Whether the peer keeps refusing this gateway on some route.
+    pub(super) refuses_connections: bool,
+    /// Whether the peer keeps refusing this gateway's pre-votes.
+    pub(super) refuses_votes: bool,
 }
 
 /// The state of the rest of the gateway at the time of a decision.

@@ -112,9 +112,12 @@ impl StreamTask {
             };
 
             let has_failed = !matches!(end, HealthStreamEnd::Broken | HealthStreamEnd::Replaced);
+            let is_refused = matches!(end, HealthStreamEnd::Failed { is_foreign: true, .. });
             self.report_end(end).await;
             reopenings = if has_failed { 0 } else { REOPENINGS };
-            if has_failed {
+            if is_refused {
+                backoff.wait_after_refusal().await;
+            } else if has_failed {
                 backoff.wait_after_failure().await;
             }
         }

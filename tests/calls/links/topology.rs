@@ -53,7 +53,7 @@ pub(super) struct GatewayProcess {
 
 pub(super) struct Topology {
     pub(super) network: Network,
-    sites: Sites,
+    pub(super) sites: Sites,
     processes: Mutex<BTreeMap<NodeId, GatewayProcess>>,
     /// Each caller and callee, once for each [`Demand`].
     demands: Mutex<Vec<(NodeId, NodeId)>>,

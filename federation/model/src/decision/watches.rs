@@ -71,6 +71,8 @@ pub struct WatchCandidate<'a> {
     pub proximity: Proximity,
     /// Whether the member is a Raft voter.
     pub is_voter: bool,
+    /// Whether it keeps refusing the local gateway's pre-votes. No election then depends on the link between them.
+    pub refuses_votes: bool,
     /// The member's last known health.
     pub health: &'a PeerHealth,
     /// How completely the hubs' reports cover the member.
@@ -135,7 +137,7 @@ impl WatchInputs<'_> {
         let close: BTreeSet<NodeId> =
             self.others.iter().filter(|other| is_called(other)).map(|other| other.id).take(FAST_WATCHES_MAX).collect();
         let watch = |other: &WatchCandidate<'_>| {
-            let is_peer = self.is_sibling(other) || (self.own.is_voter && other.is_voter);
+            let is_peer = self.is_sibling(other) || (self.own.is_voter && other.is_voter && !other.refuses_votes);
             let is_hub = is_peer || hubs.contains(&other.id);
             let is_calling = close.contains(&other.id);
             let is_close = is_peer || is_calling || (is_hub && is_alert) || self.shares_rate_limits(other);
@@ -148,8 +150,10 @@ impl WatchInputs<'_> {
                 || other.hub_coverage == HubCoverage::Insufficient;
             // Also use fast heartbeats for the leader, because rate limit shares depend on the quorum, and after losing
             // a sibling, to learn whether any other gateway still responds.
-            let is_fast =
+            let is_urgent =
                 is_close || self.has_lost_sibling || (self.demand.uses_limits && self.leader == Some(other.id));
+            // A gateway of another founding sends no heartbeats, so urgency would only add probes and pings.
+            let is_fast = is_urgent && !other.health.is_foreign;
             is_wanted.then_some((
                 other.id,
                 WatchTerms { is_fast, is_calling, is_hub, is_first_hub: first_hub == Some(other.id) },
@@ -173,7 +177,15 @@ impl WatchInputs<'_> {
         let calls = |other: &WatchCandidate<'_>| {
             !self.is_sibling(other) && other.inbound_watch.is_some_and(|watch| watch.is_calling)
         };
-        self.needs_dial_back && (self.own.is_voter || self.others.iter().any(calls))
+        self.needs_dial_back && (self.takes_part_in_elections() || self.others.iter().any(calls))
+    }
+
+    /// Whether the local gateway is a voter, unless other voters refuse it and all the rest are down.
+    fn takes_part_in_elections(&self) -> bool {
+        let voters = || self.others.iter().filter(|other| other.is_voter);
+        let is_shut_out = voters().any(|voter| voter.refuses_votes)
+            && voters().all(|voter| voter.refuses_votes || voter.health.reach == Reach::Down);
+        self.own.is_voter && !is_shut_out
     }
 
     fn is_sibling(&self, other: &WatchCandidate<'_>) -> bool {

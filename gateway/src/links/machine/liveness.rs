@@ -48,6 +48,10 @@ impl HealthRecords {
         self.table.get(&id).cloned().unwrap_or_default()
     }
 
+    pub(super) fn is_foreign(&self, id: NodeId) -> bool {
+        self.table.get(&id).is_some_and(|health| health.is_foreign)
+    }
+
     pub(super) fn protocol_of(&self, id: NodeId) -> u32 {
         self.protocols.get(&id).map_or(0, |report| report.protocol)
     }

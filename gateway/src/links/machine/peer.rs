@@ -17,7 +17,7 @@ use super::hub_reports::{HubReports, HubSummary};
 use super::liveness::{HealthRecords, StreamWatch, TableChange};
 use super::route::PeerRoute;
 use super::state::{PeerLinkState, PeerSignal};
-use super::{LinkSample, StreamEvent, StreamKey};
+use super::{LinkSample, StreamEvent, StreamKey, replace_if_changed};
 
 pub(super) struct LinkedPeer {
     pub(super) id: NodeId,
@@ -32,6 +32,8 @@ pub(super) struct LinkedPeer {
     /// The number of the health stream that the peer has open to this gateway.
     pub(super) inbound_stream: Option<u64>,
     pub(super) round_trip: RoundTrip,
+    refuses_connections: bool,
+    pub(super) refuses_votes: bool,
     /// A factor between 7/8 and 1 for intervals, so that the timers of many gateways do not fire together.
     pub(super) jitter: f64,
     pub(super) hub_reports: HubReports,
@@ -51,6 +53,8 @@ impl LinkedPeer {
             heard_at: None,
             inbound_stream: None,
             round_trip: RoundTrip::default(),
+            refuses_connections: false,
+            refuses_votes: false,
             jitter: 1.0 - (score(own, id) % 1_000) as f64 / 8_000.0,
             hub_reports: HubReports::default(),
             hops: Hops::default(),
@@ -94,8 +98,16 @@ impl LinkedPeer {
             records.insert(self.id, health, TableChange::Refreshed);
         }
 
-        let is_newly_blocked = sample.has_dial_failed && self.dialability.record_failed_dial();
-        self.route.set_default_address(sample.default_address) || is_newly_blocked
+        let mut is_news = sample.has_dial_failed && self.dialability.record_failed_dial();
+        is_news |= replace_if_changed(&mut self.refuses_connections, sample.refuses_connections);
+        is_news |= replace_if_changed(&mut self.refuses_votes, sample.refuses_votes);
+        is_news |= self.route.set_default_address(sample.default_address);
+        is_news
+    }
+
+    /// Whether the peer keeps refusing this gateway's connections or its health stream, and no path works.
+    pub(super) fn is_refusing(&self, records: &HealthRecords) -> bool {
+        self.state.reach() != Reach::Up && (self.refuses_connections || records.is_foreign(self.id))
     }
 
     /// Starts the watch, or changes its terms.

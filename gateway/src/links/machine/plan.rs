@@ -179,6 +179,7 @@ impl LinkMachine {
             let mut targets = seen.dial_targets(*id, &paths, self.own.settings.sidecars, &controls);
             // An unprobed direct path may fail and fall back to a relay, so mark it as indirect.
             targets.is_indirect |= !seen.probes.contains_key(id) && !paths.standby.is_empty();
+            targets.is_refusing = peer.is_refusing(&self.records);
             if !targets.addresses.is_empty() {
                 all.insert(*id, targets);
             }

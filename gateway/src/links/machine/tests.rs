@@ -249,6 +249,8 @@ fn attempt_after_an_early_failure_gets_the_whole_time() {
         round_trip: RoundTrip::from_sample(Duration::ZERO),
         default_address: harness.members[&GUEST].east_west,
         has_dial_failed: false,
+        refuses_connections: false,
+        refuses_votes: false,
     };
     harness.machine.tick(&harness.members, &[(GUEST, sample)].into(), harness.now);
     harness.run_for(DIRECT_TRIAL_TIMEOUT);
@@ -341,4 +343,28 @@ fn need_for_relays_follows_the_peers_reports_with_a_delay() {
         assert_eq!(harness.plan.needs_relays, is_undialable);
         assert_eq!(harness.plan.attachments.len(), if is_undialable { HUBS.len() } else { 0 });
     }
+}
+
+#[test]
+fn data_planes_learn_of_a_refusal_only_while_no_other_path_works() {
+    let mut harness = Harness::start(true);
+    let [hub, _] = HUBS;
+    let is_refusing = |harness: &mut Harness, refuses_connections| {
+        let sample = LinkSample {
+            round_trip: RoundTrip::default(),
+            default_address: harness.members[&hub].east_west,
+            has_dial_failed: false,
+            refuses_connections,
+            refuses_votes: false,
+        };
+        harness.machine.tick(&harness.members, &[(hub, sample)].into(), harness.now);
+        harness.run_for(MOMENT);
+        harness.plan.targets[&hub].is_refusing
+    };
+    assert!(!is_refusing(&mut harness, true), "its stream delivers");
+
+    harness.hubs.remove(&hub);
+    harness.fail(hub);
+    assert!(is_refusing(&mut harness, true));
+    assert!(!is_refusing(&mut harness, false), "it is only down");
 }

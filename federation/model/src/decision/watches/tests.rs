@@ -9,13 +9,14 @@ struct World {
     clusters: Vec<ClusterName>,
     health: Vec<PeerHealth>,
     demand: WatchDemand,
+    needs_dial_back: bool,
 }
 
 impl World {
     fn of(size: usize) -> Self {
         let clusters = (0..size).map(|id| format!("c{id}").parse().expect("valid")).collect();
         let up = PeerHealth { reach: Reach::Up, activity: Some(Activity::default()), ..PeerHealth::default() };
-        Self { clusters, health: vec![up; size], demand: WatchDemand::default() }
+        Self { clusters, health: vec![up; size], demand: WatchDemand::default(), needs_dial_back: true }
     }
 
     /// Formats the ids of the watched gateways: `!` marks fast heartbeats, and `*` the first hub.
@@ -27,6 +28,7 @@ impl World {
             role: if id < 5 { ClusterRole::Voter } else { ClusterRole::Guest },
             proximity: Proximity::OtherRegion,
             is_voter: id < 3,
+            refuses_votes: false,
             hub_coverage: HubCoverage::Sufficient,
             is_dialable: Some(true),
             all_probes_failed: false,
@@ -42,7 +44,7 @@ impl World {
             others,
             leader: Some(0),
             demand: &self.demand,
-            needs_dial_back: true,
+            needs_dial_back: self.needs_dial_back,
             has_lost_sibling: false,
         };
         let show = |(id, watch): (NodeId, WatchTerms)| {
@@ -113,4 +115,25 @@ fn direct_watches_of_gateways_unknown_to_hubs_are_bounded() {
             "{reach:?}"
         );
     }
+}
+
+#[test]
+fn voter_that_refuses_votes_gets_fast_heartbeats_only_for_calls_and_a_foreign_one_never() {
+    let mut world = World::of(3);
+    let watches = |world: &World, refusing| world.watches(|one| one.refuses_votes = Some(one.id) == refusing);
+    world.needs_dial_back = false;
+    assert_eq!(watches(&world, None), "0*! 1!");
+    assert_eq!(watches(&world, Some(1)), "0*! 1");
+
+    world.demand.clusters.insert(world.clusters[1].clone());
+    assert_eq!(watches(&world, Some(1)), "0*! 1!");
+
+    world.health[1].is_foreign = true;
+    assert_eq!(watches(&world, None), "0*! 1");
+}
+
+#[test]
+fn voter_behind_nat_watches_its_relays_slowly_only_if_all_voters_refuse_it() {
+    assert_eq!(World::of(3).watches(|one| one.refuses_votes = one.id == 1), "0*! 1!");
+    assert_eq!(World::of(3).watches(|one| one.refuses_votes = true), "0* 1");
 }
