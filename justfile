@@ -28,7 +28,7 @@ nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50")
     target/release/isthmus demo --check
     .ci/macos
     .ci/losses
-    cargo test --workspace --test e2e -- --ignored quiet_day::rotations
+    cargo test --workspace --test e2e -- --ignored quiet_day::rotations refusals::
     .ci/quiet-day
     DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build debug
     tests/machines/occupied podman

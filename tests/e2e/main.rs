@@ -42,6 +42,7 @@ mod policies;
 mod quiet_day;
 mod recovery;
 mod redirect;
+mod refusals;
 mod registry;
 mod replicas;
 mod root;
