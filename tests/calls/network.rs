@@ -229,6 +229,10 @@ impl Network {
         self.lock().outages.insert((from, to), outage);
     }
 
+    pub(super) fn remaining_outage(&self, from: IpAddr, to: IpAddr) -> Duration {
+        self.lock().outage((from, to)).map_or(Duration::ZERO, |outage| outage.until - Instant::now())
+    }
+
     /// Drops the new connections from one subnet to another. Returns false if they were dropped already.
     pub(super) fn add_firewall(&self, from: Subnet, to: Subnet) -> bool {
         self.lock().firewalls.insert((from, to))

@@ -57,8 +57,13 @@ fn drop_all_packets(topology: &Topology, node: NodeId, duration: Duration) {
 }
 
 fn drop_packets(topology: &Topology, from: NodeId, to: NodeId, duration: Duration) {
-    let outage = Outage { until: Instant::now() + duration, drops: true };
+    let until = Instant::now() + duration.max(remaining_outage(topology, from, to));
+    let outage = Outage { until, drops: true };
     topology.network.interrupt(topology.gateway(from).address, topology.gateway(to).address, outage);
+}
+
+fn remaining_outage(topology: &Topology, from: NodeId, to: NodeId) -> Duration {
+    topology.network.remaining_outage(topology.gateway(from).address, topology.gateway(to).address)
 }
 
 /// Lets a relay answer and report a guest as attached, while none of the guest's dial-backs arrives.
@@ -88,8 +93,14 @@ fn forget_flows(topology: &Topology, guest: NodeId) {
 /// Moves a gateway to another machine. The former one vanishes without closing its connections.
 async fn change_address(topology: &Arc<Topology>, node: NodeId, duration: Duration) {
     if topology.network.is_running(topology.gateway(node).pid) {
+        let directions = ALL.into_iter().flat_map(|other| [(node, other), (other, node)]);
+        let outages: Vec<_> = directions.map(|(from, to)| (from, to, remaining_outage(topology, from, to))).collect();
         drop_all_packets(topology, node, FOREVER);
         topology.assign_next_address(node);
+        // The gateway stays in its network, so a move ends no cut.
+        for (from, to, outage) in outages {
+            drop_packets(topology, from, to, outage);
+        }
         topology.restart(node, duration).await;
     }
 }
