@@ -74,6 +74,8 @@ pub(crate) struct PathReport {
     pub(crate) attachments: BTreeMap<NodeId, Option<String>>,
     /// Whether this gateway may attach to relays.
     pub(crate) may_use_relays: bool,
+    /// Whether this gateway's NAT forgets a flow between two usual heartbeats.
+    pub(crate) has_forgetful_nat: bool,
     /// Whether this gateway has joined, but its first copy of the registry is overdue.
     pub(crate) is_registry_overdue: bool,
     /// The clusters that this gateway reaches, but that cannot connect back to it.

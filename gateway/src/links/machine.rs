@@ -139,6 +139,7 @@ pub(super) struct LinkMachine {
     watched: BTreeMap<NodeId, WatchTerms>,
     lookups: Lookups,
     relay_need: RelayNeed,
+    has_forgetful_nat: bool,
     /// The relays that this gateway attaches to, each with the error if that fails.
     attachments: BTreeMap<RelayKey, Option<String>>,
     one_way_clusters: OneWayClusters,
@@ -164,6 +165,7 @@ impl LinkMachine {
             watched: BTreeMap::new(),
             lookups: Lookups::default(),
             relay_need: RelayNeed::new(needed_relays, now),
+            has_forgetful_nat: false,
             attachments: BTreeMap::new(),
             one_way_clusters: OneWayClusters::default(),
             reachability: ReachabilityReport::default(),

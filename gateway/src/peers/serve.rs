@@ -149,6 +149,15 @@ impl HealthService {
         Some(update)
     }
 
+    /// Returns the interval that the watcher has asked for, unless this gateway's NAT needs a shorter one.
+    fn quiet_heartbeat(&self, request: HealthRequest) -> Duration {
+        if self.paths.report().has_forgetful_nat {
+            return QUIET_HEARTBEAT_MIN;
+        }
+        let requested = request.interest.map(|interest| Duration::from_millis(interest.quiet_heartbeat_ms.into()));
+        requested.unwrap_or(LEGACY_QUIET_HEARTBEAT).clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT)
+    }
+
     async fn send_updates(
         mut self,
         mut terms: watch::Receiver<HealthRequest>,
@@ -163,12 +172,8 @@ impl HealthService {
             let current = links.borrow_and_update().clone();
             if let Some(update) = self.next_update(&mut sent, (request, is_sibling), current, due_at <= Instant::now())
             {
-                let quiet = request
-                    .interest
-                    .map_or(LEGACY_QUIET_HEARTBEAT, |its| Duration::from_millis(its.quiet_heartbeat_ms.into()));
                 let is_quiet = request.is_quiet && !sent.has_usage;
-                due_at = Instant::now()
-                    + if is_quiet { quiet.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT) } else { FAST_HEARTBEAT };
+                due_at = Instant::now() + if is_quiet { self.quiet_heartbeat(request) } else { FAST_HEARTBEAT };
                 if updates.send(Ok(update)).await.is_err() {
                     return;
                 }

@@ -19,9 +19,6 @@ pub(super) const FIND_WITHIN: Duration = Duration::from_secs(25);
 const VOTER_LOST_WITHIN: Duration = Duration::from_millis(2_500);
 const LOST_WITHIN: Duration = Duration::from_secs(35);
 
-/// The time in which a new watch adapts its heartbeat to a NAT that forgets flows sooner. Any fault can start watches.
-const NAT_ADAPTATION_TIME: Duration = Duration::from_secs(90);
-
 /// Two gateways, the lower id first.
 type Link = (NodeId, NodeId);
 
@@ -85,19 +82,16 @@ impl Oracle {
         self.silences.insert(node, Instant::now()..Instant::now() + outage);
     }
 
-    fn last_disturbance(&self) -> Instant {
-        *self.stable_from.values().max().expect("every start disturbs links")
+    /// Records whether a gateway knows that its NAT is forgetful. Until it does, the NAT keeps cutting its links.
+    pub(super) fn record_adaptation(&mut self, node: NodeId, has_adapted: bool) {
+        if self.behind_forgetful_nat.contains(&node) && !has_adapted {
+            self.disturb_gateway(node, Duration::ZERO);
+        }
     }
 
     /// The time from which every path has settled.
     pub(super) fn calm_from(&self) -> Instant {
-        let has_forgetful_nat = !self.behind_forgetful_nat.is_empty();
-        self.last_disturbance() + if has_forgetful_nat { NAT_ADAPTATION_TIME } else { FIND_WITHIN }
-    }
-
-    fn have_heartbeats_adapted(&self, one: NodeId, other: NodeId) -> bool {
-        let has_forgetful_nat = [one, other].iter().any(|node| self.behind_forgetful_nat.contains(node));
-        !has_forgetful_nat || self.last_disturbance().elapsed() >= NAT_ADAPTATION_TIME
+        *self.stable_from.values().max().expect("every start disturbs links") + FIND_WITHIN
     }
 
     fn stable_for(&self, one: NodeId, other: NodeId) -> Duration {
@@ -115,11 +109,11 @@ impl Oracle {
     /// Whether every path that `from` may be using has worked for so long that it must have been found.
     pub(super) fn has_settled_path(&self, from: NodeId, to: NodeId) -> bool {
         let has_direct_path = self.can_dial(from, to) && self.stable_for(from, to) > FIND_WITHIN;
-        (has_direct_path && self.have_heartbeats_adapted(from, to)) || self.have_all_paths_settled(from, to)
+        has_direct_path || self.have_all_paths_settled(from, to)
     }
 
     fn have_all_paths_settled(&self, from: NodeId, to: NodeId) -> bool {
-        self.have_heartbeats_adapted(from, to) && self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
+        self.paths(from, to).all(|worked_for| worked_for > FIND_WITHIN)
     }
 
     /// Whether `peer` has been silent for so long that `observer` must have noticed.

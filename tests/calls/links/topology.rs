@@ -36,6 +36,8 @@ pub(super) const ALL: [NodeId; 7] = [1, 2, 3, 4, 5, 6, 7];
 
 /// The times for which NATs keep an idle flow, in seconds.
 const NAT_TIMEOUTS_SECS: [u64; 4] = [8, 30, 30, 300];
+/// The time in which a gateway notices a forgetful NAT. Other messages can keep its flows alive for several heartbeats.
+const CALM_WITHIN: Duration = Duration::from_secs(180);
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 const CALL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a table is judged while it does not change.
@@ -174,8 +176,15 @@ impl Topology {
 
     /// Waits until every path must have been found.
     pub(super) async fn wait_for_calm(&self) {
-        let calm_from = self.oracle().calm_from();
-        sleep_until(calm_from).await;
+        let began = Instant::now();
+        while let calm_from = { self.oracle().calm_from() }
+            && Instant::now() < calm_from
+        {
+            if began.elapsed() > CALM_WITHIN {
+                return self.oracle().violate("a gateway has not adapted to its forgetful NAT".to_owned());
+            }
+            sleep_until(calm_from).await;
+        }
     }
 
     /// Drops new connections from one guest to another from now on.
@@ -234,6 +243,8 @@ impl Topology {
     async fn judge(self: Arc<Self>, node: NodeId, mut peers: watch::Receiver<Arc<PeerTable>>) {
         while let Ok(Ok(())) | Err(_) = timeout(JUDGE_INTERVAL, peers.changed()).await {
             let table = peers.borrow_and_update().clone();
+            let has_adapted = self.gateway(node).paths.report().has_forgetful_nat;
+            self.oracle().record_adaptation(node, has_adapted);
             self.oracle().judge(node, &table);
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isthmus_federation::timers::{
-    DIRECT_TRIAL_TIMEOUT, IDLE_LOOKUP_INTERVAL, RELAYED_ROUND_TRIP_DEFAULT, ROUND_TRIPS_PER_CALL,
+    DIRECT_TRIAL_TIMEOUT, IDLE_LOOKUP_INTERVAL, QUIET_HEARTBEAT_MIN, RELAYED_ROUND_TRIP_DEFAULT, ROUND_TRIPS_PER_CALL,
     SIBLING_LOSS_ALERT_DURATION, URGENT_LOOKUP_INTERVAL,
 };
 use isthmus_model::decision::paths::{Hop, PathObservations, Paths, Probe, SidecarPath};
@@ -75,7 +75,26 @@ impl LinkMachine {
         if self.has_registry(inputs) {
             decision.is_settled &= !self.leave_unwatched_peers_to_hubs();
         }
+        self.adapt_to_forgetful_nat();
         decision
+    }
+
+    /// Shortens all quiet heartbeats once one watch has shown that this gateway's NAT forgets idle flows. Otherwise each
+    /// new watch, in either direction, would call its peer down twice before it adapts.
+    fn adapt_to_forgetful_nat(&mut self) {
+        let has_lost_flows = self.has_forgetful_nat || self.peers.values().any(LinkedPeer::has_lost_dialed_flows);
+        let is_forgetful = self.relay_need.is_needed && has_lost_flows;
+        if replace_if_changed(&mut self.has_forgetful_nat, is_forgetful) && is_forgetful {
+            tracing::info!(
+                "this gateway's NAT forgets idle connections; heartbeats come every {QUIET_HEARTBEAT_MIN:?}"
+            );
+        }
+
+        if is_forgetful {
+            for watch in self.peers.values_mut().filter_map(|peer| peer.watch.as_mut()) {
+                watch.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
+            }
+        }
     }
 
     pub(super) fn has_registry(&self, inputs: &LinkInputs) -> bool {

@@ -87,6 +87,9 @@ pub(super) struct StreamWatch {
     pub(super) quiet_heartbeat: Duration,
     /// How many of the [`PROBATION_INTERVALS`] remain.
     probation_left: u32,
+    /// Whether the stream has failed to open in time since the probation began. That shows an outage, because a NAT
+    /// that has forgotten a flow accepts a new one at once.
+    has_failed_on_probation: bool,
     /// The time of the stream's last report, if the stream was quiet then.
     idle_since: Option<Instant>,
     expected: ExpectedReport,
@@ -95,7 +98,15 @@ pub(super) struct StreamWatch {
 impl StreamWatch {
     pub(super) fn new(terms: WatchTerms, quiet_heartbeat: Duration, now: Instant) -> Self {
         let expected = ExpectedReport { since: now, pause: Duration::ZERO, round_trips: ROUND_TRIPS_PER_CALL };
-        Self { since: now, terms, quiet_heartbeat, probation_left: 0, idle_since: None, expected }
+        Self {
+            since: now,
+            terms,
+            quiet_heartbeat,
+            probation_left: 0,
+            has_failed_on_probation: false,
+            idle_since: None,
+            expected,
+        }
     }
 
     pub(super) fn record_tuning(&mut self, now: Instant) {
@@ -107,7 +118,8 @@ impl StreamWatch {
         self.expect_after_round_trips(ROUND_TRIPS_PER_CALL, now);
     }
 
-    pub(super) fn record_opened(&mut self, now: Instant) {
+    pub(super) fn record_opened(&mut self, round_trip: RoundTrip, now: Instant) {
+        self.has_failed_on_probation |= now > self.overdue_at(round_trip, Duration::ZERO);
         self.expect_after_round_trips(0, now);
     }
 
@@ -132,9 +144,20 @@ impl StreamWatch {
         if self.idle_since.is_some_and(|since| now - since > QUIET_HEARTBEAT_MIN) {
             if self.probation_left > 0 {
                 self.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
+            } else if self.quiet_heartbeat > QUIET_HEARTBEAT_MIN {
+                self.has_failed_on_probation = false;
             }
             self.probation_left = PROBATION_INTERVALS;
         }
+    }
+
+    pub(super) fn record_failure(&mut self) {
+        self.has_failed_on_probation = true;
+    }
+
+    /// Whether the heartbeat was shortened, and no outage explains the breaks.
+    pub(super) fn has_lost_idle_flows(&self) -> bool {
+        self.quiet_heartbeat == QUIET_HEARTBEAT_MIN && !self.has_failed_on_probation
     }
 
     /// Returns the time at which the next report is overdue. `unmeasured` is the round trip to assume without samples.

@@ -110,6 +110,13 @@ impl LinkedPeer {
         self.state.reach() != Reach::Up && (self.refuses_connections || records.is_foreign(self.id))
     }
 
+    /// Whether the stream delivers again after this gateway's own connections to the peer were lost while idle.
+    pub(super) fn has_lost_dialed_flows(&self) -> bool {
+        self.state == PeerLinkState::Streaming
+            && self.route.is_dialed()
+            && self.watch.as_ref().is_some_and(StreamWatch::has_lost_idle_flows)
+    }
+
     /// Starts the watch, or changes its terms.
     pub(super) fn start_watching(&mut self, terms: WatchTerms, now: Instant) {
         self.state = self.state.after(PeerSignal::Watch);
@@ -163,7 +170,7 @@ impl LinkedPeer {
         let Some(watch) = &mut self.watch else { return false };
         match event {
             StreamEvent::Opened => {
-                watch.record_opened(now);
+                watch.record_opened(self.round_trip, now);
                 false
             }
             StreamEvent::Report(health) => {
@@ -190,6 +197,7 @@ impl LinkedPeer {
                 watch.quiet_heartbeat != heartbeat
             }
             StreamEvent::Failed { why, is_foreign } => {
+                watch.record_failure();
                 let is_early = now < watch.since + RELAY_FALLBACK_ALLOWANCE;
                 if is_early {
                     watch.record_reopening(now);

@@ -227,6 +227,7 @@ impl LinkMachine {
             peers,
             attachments: self.attachments.iter().map(|((id, _), error)| (*id, error.clone())).collect(),
             may_use_relays: self.own.settings.may_use_relays,
+            has_forgetful_nat: self.has_forgetful_nat,
             is_registry_overdue: self.is_registry_overdue,
             one_way_clusters: self.one_way_clusters.overdue.clone(),
         }

@@ -368,3 +368,33 @@ fn data_planes_learn_of_a_refusal_only_while_no_other_path_works() {
     assert!(is_refusing(&mut harness, true));
     assert!(!is_refusing(&mut harness, false), "it is only down");
 }
+
+#[test]
+fn idle_breaks_shorten_other_heartbeats_only_behind_nat_and_without_an_outage() {
+    let [hub, other_hub] = HUBS;
+    for (is_behind_nat, has_crashed, reopening, is_shared) in [
+        (true, false, MOMENT, true),
+        (true, true, MOMENT, false),
+        (true, false, 2 * FAST_TIMEOUT, false),
+        (false, false, MOMENT, false),
+    ] {
+        let mut harness = Harness::start(true);
+        harness.machine.own.settings.has_no_address = is_behind_nat;
+        for _ in 0..2 {
+            let report = harness.hubs.remove(&hub).expect("it reports");
+            harness.run_for(QUIET_HEARTBEAT / 2);
+            harness.send(hub, StreamEvent::Broken);
+            if has_crashed {
+                harness.fail(hub);
+            }
+            harness.run_for(reopening);
+            harness.send(hub, StreamEvent::Opened);
+            harness.hubs.insert(hub, report);
+            harness.run_for(DECISION_AGE_MAX);
+        }
+
+        let other_terms = harness.plan.streams[&harness.stream_of(other_hub).expect("watched")];
+        assert_eq!(other_terms.quiet_heartbeat < QUIET_HEARTBEAT / 2, is_shared, "{is_behind_nat}, {has_crashed}");
+        assert_eq!(harness.plan.report.has_forgetful_nat, is_shared);
+    }
+}
