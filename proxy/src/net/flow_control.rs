@@ -1,6 +1,6 @@
 //! Limits the memory of unread data, and shares it between all connections of the process.
 //!
-//! Data stays unread when its receiver stops reading: a slow client, or an application that hangs. Each HTTP/2 stream may
+//! Data stays unread when its receiver blocks: a slow client, or an application that hangs. Each HTTP/2 stream may
 //! buffer one flow-control window. The more streams are blocked, the smaller the windows of all streams are, so that
 //! the process stays within its memory and serves the others. Another part of the budget lets the windows of sessions
 //! between clusters grow ([`growth`]).

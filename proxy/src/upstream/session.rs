@@ -337,7 +337,7 @@ impl PoolState {
     fn is_gateway_down(&self, (destination, service): &SessionPoolKey, fallback: Option<SocketAddr>) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();
-        // A gateway that refuses the own one is not gone. If it accepts this session, each call would pay for a new one.
+        // A refusing gateway is not gone. Keep a session that it has accepted, or each call would pay for a new one.
         if view.clusters.get(cluster).is_some_and(|cluster| cluster.is_refusing_at(*east_west)) {
             return false;
         }

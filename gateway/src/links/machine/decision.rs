@@ -79,8 +79,8 @@ impl LinkMachine {
         decision
     }
 
-    /// Shortens all quiet heartbeats once one watch has shown that this gateway's NAT forgets idle flows. Otherwise each
-    /// new watch, in either direction, would call its peer down twice before it adapts.
+    /// Shortens all quiet heartbeats once one watch has shown that this gateway's NAT forgets idle flows. Otherwise
+    /// each new watch, in either direction, would call its peer down twice before it adapts.
     fn adapt_to_forgetful_nat(&mut self) {
         let has_lost_flows = self.has_forgetful_nat || self.peers.values().any(LinkedPeer::has_lost_dialed_flows);
         let is_forgetful = self.relay_need.is_needed && has_lost_flows;
