@@ -33,6 +33,8 @@ vip_range: 10.11.0.0/16
 opaque_ports: [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 9300, 11211]
 # This cluster's calls leave a cluster that is slow or fails some calls (docs/explanation/brownouts.md). Default: true.
 brownout_failover: true
+# An overloaded instance of this cluster gets fewer requests at once (docs/explanation/overload.md). Default: true.
+overload_protection: true
 # On Kubernetes: a diverted Service lists the gateways before it needs them. Cilium up to 1.17 needs false (docs/how-to/platforms.md).
 standby_endpoints: true
 # Pods of other clusters keep their real addresses (docs/how-to/databases.md#real-addresses). Default: false, unless the cluster joined

@@ -37,6 +37,8 @@ pub struct ViewInputs {
     pub has_flat_network: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub has_brownout_failover: bool,
+    /// Whether instances have an adaptive concurrency limit, unless their Service sets another.
+    pub has_overload_protection: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// Whether exported services use the portable hash for session affinity.
@@ -77,6 +79,7 @@ impl ViewInputs {
             pod_networks: self.pod_networks.clone(),
             has_flat_network: self.has_flat_network,
             has_brownout_failover: self.has_brownout_failover,
+            has_overload_protection: self.has_overload_protection,
             has_portable_affinity: *self.has_portable_affinity.borrow_and_update(),
             forwarders: self.forwarders.clone(),
             agreement,

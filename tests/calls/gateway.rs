@@ -136,6 +136,7 @@ impl Gateway {
             pod_networks: Default::default(),
             has_flat_network: false,
             has_brownout_failover: true,
+            has_overload_protection: true,
             has_portable_affinity: fixed(true),
             health_path: None,
             forwarders: Default::default(),

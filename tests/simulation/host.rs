@@ -290,6 +290,7 @@ impl Host {
                 pod_networks: Default::default(),
                 has_flat_network: false,
                 has_brownout_failover: true,
+                has_overload_protection: true,
                 has_portable_affinity: watch::channel(true).1,
                 health_path: None,
                 forwarders: Arc::default(),

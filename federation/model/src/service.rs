@@ -18,7 +18,7 @@ use crate::name::{ClusterName, Label, ServiceName};
 
 pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
-pub use options::{LocalOptions, ServiceOptions, TunnelRules};
+pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
     EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Preference, ServiceSettings, Topology, TrafficClaim,

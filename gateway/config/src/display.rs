@@ -58,6 +58,7 @@ impl fmt::Display for GatewayConfig {
         }
         self.flat_network.iter().try_for_each(|flat| writeln!(f, "flat_network: {flat}"))?;
         writeln!(f, "brownout_failover: {}", self.brownout_failover)?;
+        writeln!(f, "overload_protection: {}", self.overload_protection)?;
         self.istio.iter().try_for_each(|istio| istio.fmt(f))?;
         writeln!(f, "dns:\n  upstreams: {}", listed(&self.dns.upstreams))?;
         writeln!(f, "  forward_for: {}", listed(&self.dns.forward_for))?;

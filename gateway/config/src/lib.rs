@@ -121,6 +121,8 @@ pub struct GatewayConfig {
     pub flat_network: Option<bool>,
     /// Whether this cluster's calls move away from a cluster that is up, but performs worse than another.
     pub brownout_failover: bool,
+    /// Whether this cluster's instances have an adaptive concurrency limit, unless their Service sets another.
+    pub overload_protection: bool,
     /// The settings for connecting to istiod, if the cluster also runs Istio. The sidecars of new pods get them too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub istio: Option<IstioConfig>,

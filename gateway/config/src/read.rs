@@ -81,6 +81,7 @@ fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfi
     let pod_networks = top.section("pod_networks", |section| section.entries(NODES_MAX, network, str::parse));
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
+    let overload_protection = top.value("overload_protection", boolean).unwrap_or(true);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
     let dns = top.section("dns", |section| read_dns(section, listen.as_ref()));
     let providers = providers::read(top);
@@ -118,6 +119,7 @@ fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfi
         pod_networks: pod_networks.into_iter().collect(),
         flat_network,
         brownout_failover,
+        overload_protection,
         istio,
         dns,
         providers,

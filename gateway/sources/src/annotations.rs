@@ -66,6 +66,7 @@ const KEYS: &[AnnotationKey] = &[
     ("sidecar-memory-limit", Annotation, &["Pod"], Quantity),
     ("failover", Annotation, &["Service"], Parsed),
     ("brownout-failover", Annotation, &["Service"], Parsed),
+    ("concurrency-limit", Annotation, &["Service"], Parsed),
     ("close-connections", Annotation, &["Service"], Parsed),
     ("subset-labels", Annotation, &["Service"], Parsed),
     ("forward-proxy", Annotation, &["Service"], Parsed),

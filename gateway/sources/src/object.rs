@@ -332,7 +332,8 @@ pub(crate) fn check(
             warnings.extend(ExportMode::from_labels(&labels).err());
             Ok(Object::Namespace(labels))
         }
-        Service => service::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::Service),
+        Service => service::convert(&typed(&service::with_quoted_limit(manifest), warnings)?, rules, warnings)
+            .map(Object::Service),
         Endpoints => {
             endpoint_slice::convert_endpoints(&typed(manifest, warnings)?, rules, warnings).map(Object::Endpoints)
         }

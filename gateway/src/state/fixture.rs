@@ -215,6 +215,7 @@ impl World {
             has_flat_network: false,
             has_portable_affinity: true,
             has_brownout_failover: true,
+            has_overload_protection: true,
             health_path: None,
             forwarders: Arc::default(),
             agreement: ReplicaFreshness { leader: None, stale_since: None },

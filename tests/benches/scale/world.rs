@@ -130,6 +130,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         has_flat_network: false,
         has_portable_affinity: true,
         has_brownout_failover: true,
+        has_overload_protection: true,
         health_path: None,
         forwarders: Arc::default(),
         agreement: ReplicaFreshness::default(),

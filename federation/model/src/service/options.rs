@@ -5,6 +5,7 @@
 //! the parser and the sidecar copies and compares these structs as a whole.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::ops::Not;
 use std::sync::Arc;
 
@@ -70,6 +71,41 @@ pub struct LocalOptions {
     /// The rules for opaque TCP connections and CONNECT tunnels to the instances; `None` for the defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<Arc<TunnelRules>>,
+    /// The limit on the HTTP requests that each local instance gets at once.
+    #[serde(skip_serializing_if = "ConcurrencyLimit::is_adaptive")]
+    pub concurrency_limit: ConcurrencyLimit,
+}
+
+/// The limit on the HTTP requests that an instance gets at once, which protects it from overload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConcurrencyLimit {
+    /// The instance's proxy sets a limit while the instance is overloaded.
+    #[default]
+    Adaptive,
+    /// There is no limit.
+    Off,
+    /// The limit is always this number, at most [`Self::FIXED_MAX`].
+    Fixed(NonZeroU32),
+}
+
+impl ConcurrencyLimit {
+    /// The Service annotation that sets the limit: `auto`, `off` or a number.
+    pub const ANNOTATION: &str = "isthmus.dev/concurrency-limit";
+    /// The highest fixed limit, in requests. An instance that handles more at once has no pool of workers to protect.
+    pub const FIXED_MAX: u32 = 4_096;
+
+    /// Returns a fixed limit, or `None` if `requests` is not between 1 and [`Self::FIXED_MAX`].
+    #[must_use]
+    pub fn fixed(requests: u32) -> Option<Self> {
+        NonZeroU32::new(requests).filter(|requests| requests.get() <= Self::FIXED_MAX).map(Self::Fixed)
+    }
+
+    /// Whether this is [`Self::Adaptive`].
+    #[must_use]
+    pub fn is_adaptive(&self) -> bool {
+        *self == Self::Adaptive
+    }
 }
 
 /// A Service's rules for opaque TCP connections and CONNECT tunnels.
@@ -118,6 +154,15 @@ mod tests {
         assert!(options.fails_over);
         let rules = TunnelRules { http_only: BTreeSet::from([80]), is_forward_proxy: true, closes_connections: true };
         assert_eq!(options.tunnels.as_deref(), Some(&rules));
+    }
+
+    #[test]
+    fn concurrency_limit_is_saved() {
+        let fixed = ConcurrencyLimit::fixed(8).expect("within bounds");
+        for (text, limit) in [(json!("off"), ConcurrencyLimit::Off), (json!({"fixed": 8}), fixed)] {
+            let saved = json!({"ports": [], "endpoints": [], "exported": false, "concurrency_limit": text});
+            assert_eq!(read_and_check_round_trip(&saved).options.concurrency_limit, limit);
+        }
     }
 
     #[test]

@@ -27,8 +27,8 @@ use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{
-    Capacity, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX, ReportedServer, ServiceOptions,
-    ServicePort,
+    Capacity, ConcurrencyLimit, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX,
+    ReportedServer, ServiceOptions, ServicePort,
 };
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
@@ -63,6 +63,8 @@ pub struct ViewSources {
     pub has_flat_network: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub has_brownout_failover: bool,
+    /// Whether instances have an adaptive concurrency limit, unless their Service sets another.
+    pub has_overload_protection: bool,
     /// Whether exported services use the portable hash for session affinity.
     pub has_portable_affinity: bool,
     /// The callers that are trusted to report a request's original client.
@@ -251,6 +253,9 @@ impl ViewSources {
 
         let mut options = ServiceOptions::resolve(local, oldest_export, all_exports);
         options.has_brownout_failover &= self.has_brownout_failover;
+        if !self.has_overload_protection && options.local.concurrency_limit.is_adaptive() {
+            options.local.concurrency_limit = ConcurrencyLimit::Off;
+        }
         options
     }
 

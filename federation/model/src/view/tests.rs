@@ -169,6 +169,7 @@ impl World {
             has_flat_network: false,
             has_portable_affinity: true,
             has_brownout_failover: true,
+            has_overload_protection: true,
             health_path: None,
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
@@ -258,6 +259,22 @@ fn cluster_ip_calls_fail_over_only_if_enabled_and_no_local_instance_is_ready() {
         world.catalog.services.get_mut(&name).expect("it runs").options.fails_over = fails_over;
         let reviews = service_of(&world.build(), "shop/reviews").for_extent(Extent::Cluster);
         assert_eq!(!reviews.remotes.is_empty(), elsewhere, "{fails_over} {ready}");
+    }
+}
+
+#[test]
+fn cluster_without_overload_protection_keeps_only_fixed_limits() {
+    use crate::service::ConcurrencyLimit::{self, Adaptive, Off};
+
+    let fixed = ConcurrencyLimit::fixed(8).expect("within bounds");
+    let mut world = World::new();
+    world.runs("shop/reviews", true, &[endpoint(10)]);
+    for (stated, has_overload_protection, expected) in
+        [(Adaptive, true, Adaptive), (Adaptive, false, Off), (Off, true, Off), (fixed, false, fixed)]
+    {
+        world.catalog.services.get_mut(&service("shop/reviews")).expect("it runs").options.concurrency_limit = stated;
+        let view = ViewSources { has_overload_protection, ..world.sources() }.build(1);
+        assert_eq!(service_of(&view, "shop/reviews").options.local.concurrency_limit, expected);
     }
 }
 

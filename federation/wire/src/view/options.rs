@@ -1,9 +1,10 @@
 //! Conversion of a service's options. Both directions name every field of the model, so that a new option does not
 //! compile until it is sent.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use isthmus_model::service::{LocalOptions, Preference, ServiceOptions, TunnelRules};
+use isthmus_model::service::{ConcurrencyLimit, LocalOptions, Preference, ServiceOptions, TunnelRules};
 
 use crate::control;
 use crate::error::WireError;
@@ -12,7 +13,7 @@ use crate::field;
 /// Returns a message in which only the options are set.
 pub(super) fn encode(options: &ServiceOptions) -> control::Service {
     let ServiceOptions { local, has_session_affinity, preference, has_brownout_failover } = options;
-    let LocalOptions { fails_over, tunnels } = local;
+    let LocalOptions { fails_over, tunnels, concurrency_limit } = local;
     let TunnelRules { http_only, is_forward_proxy, closes_connections } =
         tunnels.as_deref().cloned().unwrap_or_default();
 
@@ -21,6 +22,7 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
         http_only: http_only.into_iter().map(u32::from).collect(),
         is_forward_proxy,
         closes_connections,
+        concurrency_limit: encode_concurrency_limit(*concurrency_limit),
         has_session_affinity: *has_session_affinity,
         preference: encode_preference(*preference).into(),
         has_brownout_failover: *has_brownout_failover,
@@ -30,7 +32,11 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
 
 pub(super) fn decode(record: &control::Service) -> Result<ServiceOptions, WireError> {
     Ok(ServiceOptions {
-        local: LocalOptions { fails_over: record.fails_over, tunnels: decode_tunnel_rules(record)? },
+        local: LocalOptions {
+            fails_over: record.fails_over,
+            tunnels: decode_tunnel_rules(record)?,
+            concurrency_limit: decode_concurrency_limit(record.concurrency_limit),
+        },
         has_session_affinity: record.has_session_affinity,
         preference: decode_preference(record.preference),
         has_brownout_failover: record.has_brownout_failover,
@@ -45,6 +51,20 @@ fn decode_tunnel_rules(record: &control::Service) -> Result<Option<Arc<TunnelRul
         closes_connections: record.closes_connections,
     };
     Ok((rules != TunnelRules::default()).then(|| Arc::new(rules)))
+}
+
+fn encode_concurrency_limit(limit: ConcurrencyLimit) -> Option<u32> {
+    match limit {
+        ConcurrencyLimit::Adaptive => None,
+        ConcurrencyLimit::Off => Some(0),
+        ConcurrencyLimit::Fixed(requests) => Some(requests.get()),
+    }
+}
+
+fn decode_concurrency_limit(requests: Option<u32>) -> ConcurrencyLimit {
+    let Some(requests) = requests else { return ConcurrencyLimit::Adaptive };
+    // A later release may allow a higher limit, which is no reason to refuse its view.
+    NonZeroU32::new(requests.min(ConcurrencyLimit::FIXED_MAX)).map_or(ConcurrencyLimit::Off, ConcurrencyLimit::Fixed)
 }
 
 fn encode_preference(preference: Preference) -> control::Preference {
@@ -81,6 +101,8 @@ mod tests {
     /// One change away from the default for each option.
     const CHANGES: &[fn(&mut ServiceOptions)] = &[
         |options| options.local.fails_over = true,
+        |options| options.local.concurrency_limit = ConcurrencyLimit::Fixed(NonZeroU32::MIN),
+        |options| options.local.concurrency_limit = ConcurrencyLimit::Off,
         |options| tunnel_rules(options).http_only = BTreeSet::from([80]),
         |options| tunnel_rules(options).is_forward_proxy = true,
         |options| tunnel_rules(options).closes_connections = true,
@@ -137,7 +159,11 @@ mod tests {
         // Give every option another value than its default, without `..`, so that each needs an entry in `CHANGES`.
         let tunnels = TunnelRules { http_only: BTreeSet::from([80]), is_forward_proxy: true, closes_connections: true };
         let expected = ServiceOptions {
-            local: LocalOptions { fails_over: true, tunnels: Some(Arc::new(tunnels)) },
+            local: LocalOptions {
+                fails_over: true,
+                tunnels: Some(Arc::new(tunnels)),
+                concurrency_limit: ConcurrencyLimit::Off,
+            },
             has_session_affinity: true,
             preference: Preference::Node,
             has_brownout_failover: false,

@@ -3,7 +3,7 @@ mod rules;
 use isthmus_model::rules::http::{RouteAction, RouteBackend};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::TrustedNamespaces;
-use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, LocalService};
+use isthmus_model::service::{ConcurrencyLimit, ENDPOINTS_PER_SERVICE_MAX, LocalService};
 
 use super::*;
 use crate::document;
@@ -96,6 +96,37 @@ fn a_service_its_slices_and_its_export_are_joined() {
     assert_eq!(endpoint.sidecar_port, Some(15006));
     assert_eq!(endpoint.workload.to_string(), "shop/reviews");
     assert!(endpoint.ready && !service.endpoints[0].ready);
+}
+
+#[test]
+fn concurrency_limit_is_read_quoted_or_not_and_in_the_short_form() {
+    let fixed = |requests| ConcurrencyLimit::fixed(requests).expect("within bounds");
+    for (text, expected) in [
+        ("auto", ConcurrencyLimit::Adaptive),
+        ("off", ConcurrencyLimit::Off),
+        ("false", ConcurrencyLimit::Off),
+        ("'false'", ConcurrencyLimit::Off),
+        ("1", fixed(1)),
+        ("'4096'", fixed(4096)),
+    ] {
+        let annotated = format!("shop, annotations: {{isthmus.dev/concurrency-limit: {text}}}}}");
+        let short = format!("service: shop/reviews\nport: 80\ninstances: [10.0.0.1]\nconcurrency_limit: {text}\n");
+        for manifest in [SERVICE.replace("shop}", &annotated), short] {
+            let (catalog, _) = build_text(&manifest);
+            assert_eq!(reviews(&catalog).options.concurrency_limit, expected, "{manifest}");
+        }
+    }
+}
+
+#[test]
+fn invalid_concurrency_limit_is_reported_and_keeps_the_service() {
+    for text in ["0", "4097", "-1", "1.5", "many"] {
+        let annotated = format!("shop, annotations: {{isthmus.dev/concurrency-limit: {text}}}}}");
+        let manifest = SERVICE.replace("shop}", &annotated);
+        let reading = document::read("shop.yaml", manifest.as_bytes(), &ReadOptions::default());
+        assert!(format!("{:?}", reading.problems.list).contains("from 1 to 4096"), "{:?}", reading.problems);
+        assert_eq!(reading.accepted.len(), 1);
+    }
 }
 
 #[test]

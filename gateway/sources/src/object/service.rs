@@ -1,5 +1,6 @@
 //! Services: their ports and application protocols.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,11 +8,12 @@ use std::sync::Arc;
 use isthmus_model::name::LABEL_LEN_MAX;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
 use isthmus_model::service::{
-    AppProtocol, HealthCheck, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings,
-    TransportProtocol, TunnelRules,
+    AppProtocol, ConcurrencyLimit, HealthCheck, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort,
+    ServiceSettings, TransportProtocol, TunnelRules,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::Value;
 
 use super::{FieldError, ReadOptions, health, label};
 
@@ -114,7 +116,8 @@ pub(crate) fn convert(
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
-    let options = LocalOptions { fails_over, tunnels: tunnel_rules(given, &ports, annotations, warnings) };
+    let tunnels = tunnel_rules(given, &ports, annotations, warnings);
+    let options = LocalOptions { fails_over, tunnels, concurrency_limit: concurrency_limit(annotations, warnings) };
     Ok(ServiceRecord {
         ports,
         targets: targets(spec),
@@ -173,6 +176,42 @@ fn fails_over(annotations: Option<&BTreeMap<String, String>>, warnings: &mut Vec
         warnings.push(FieldError::about(other, reason));
     }
     extent.is_some_and(|extent| extent == CLUSTERSET)
+}
+
+/// Returns a Service's manifest with its concurrency limit as a string. An unquoted number or boolean is the natural
+/// way to write it, and would otherwise invalidate the whole Service.
+pub(super) fn with_quoted_limit(manifest: &Value) -> Cow<'_, Value> {
+    let limit = &manifest["metadata"]["annotations"][ConcurrencyLimit::ANNOTATION];
+    if !limit.is_number() && !limit.is_boolean() {
+        return Cow::Borrowed(manifest);
+    }
+    let mut quoted = manifest.clone();
+    quoted["metadata"]["annotations"][ConcurrencyLimit::ANNOTATION] = limit.to_string().into();
+    Cow::Owned(quoted)
+}
+
+fn concurrency_limit(
+    annotations: Option<&BTreeMap<String, String>>,
+    warnings: &mut Vec<FieldError>,
+) -> ConcurrencyLimit {
+    let name = ConcurrencyLimit::ANNOTATION;
+    let Some(value) = annotations.and_then(|annotations| annotations.get(name)) else {
+        return ConcurrencyLimit::default();
+    };
+    let limit = match value.as_str() {
+        // Tools that follow YAML 1.1, such as Helm, turn an unquoted `off` into `false`.
+        "off" | "false" => Some(ConcurrencyLimit::Off),
+        "auto" | "true" => Some(ConcurrencyLimit::Adaptive),
+        number => number.parse().ok().and_then(ConcurrencyLimit::fixed),
+    };
+    if limit.is_none() {
+        let reason = format!(
+            "annotation {name}: {value:?} is not supported: use \"auto\", \"off\", or a number of requests from 1 to {}",
+            ConcurrencyLimit::FIXED_MAX
+        );
+        warnings.push(FieldError::about(value, reason));
+    }
+    limit.unwrap_or_default()
 }
 
 /// Reads an annotation that is `true` or `false`.

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::service::ServiceSettings;
+use isthmus_model::service::{ConcurrencyLimit, ServiceSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -46,6 +46,8 @@ struct Brief {
     /// Whether calls fail over from a cluster that is reachable but is slower or fails more often than another.
     #[serde(default = "yes")]
     brownout_failover: bool,
+    /// The HTTP requests that each instance gets at once: `auto`, `off` or a number.
+    concurrency_limit: Option<Value>,
     share: Option<Value>,
     priority: Option<Value>,
     /// The time for which the active site must be unreachable before its standby gets calls.
@@ -115,6 +117,10 @@ impl Brief {
         }
         if !self.brownout_failover {
             service["metadata"]["annotations"][ServiceSettings::BROWNOUT_FAILOVER] = "false".into();
+        }
+        if let Some(limit) = self.concurrency_limit {
+            let text = limit.as_str().map_or_else(|| limit.to_string(), str::to_owned);
+            service["metadata"]["annotations"][ConcurrencyLimit::ANNOTATION] = text.into();
         }
         let mut objects = vec![service];
         let mut annotations =

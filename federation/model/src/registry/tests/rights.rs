@@ -226,6 +226,7 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         has_flat_network: false,
         has_portable_affinity: true,
         has_brownout_failover: false,
+        has_overload_protection: true,
     }
     .build(1)
 }

@@ -43,6 +43,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         has_flat_network: false,
         has_portable_affinity: true,
         has_brownout_failover: true,
+        has_overload_protection: true,
         health_path: None,
         forwarders: Arc::default(),
         agreement: Default::default(),
