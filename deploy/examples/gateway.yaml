@@ -35,6 +35,18 @@ opaque_ports: [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 93
 brownout_failover: true
 # An overloaded instance of this cluster gets fewer requests at once (docs/explanation/overload.md). Default: true.
 overload_protection: true
+# Rules that keep this cluster's calls in itself, and in some regions and clusters (docs/how-to/data-residency.md).
+# data_residency:
+#   # Required. The name that errors quote.
+#   - name: eu-only
+#     # The rule covers calls to all services of these namespaces.
+#     namespaces: [payments]
+#     # The rule covers calls to these services.
+#     services: [shop/checkout]
+#     # The allowed regions, by name or prefix. A cluster must be bound to its region.
+#     regions: [eu-*]
+#     # The allowed clusters, by name or prefix. A prefix matches only names that an administrator gave.
+#     clusters: [zurich]
 # On Kubernetes: a diverted Service lists the gateways before it needs them. Cilium up to 1.17 needs false (docs/how-to/platforms.md).
 standby_endpoints: true
 # Pods of other clusters keep their real addresses (docs/how-to/databases.md#real-addresses). Default: false, unless the cluster joined

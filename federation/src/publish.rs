@@ -9,6 +9,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{DialTargets, LocalHealth, PeerTable};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::rules::residency::DataResidency;
 use isthmus_model::rules::tenancy::TrustedForwarders;
 use isthmus_model::service::headless::PodNetworks;
 use isthmus_model::view::{Builder, ReadinessHistory, Site, View, ViewSources};
@@ -39,6 +40,8 @@ pub struct ViewInputs {
     pub has_brownout_failover: bool,
     /// Whether instances have an adaptive concurrency limit, unless their Service sets another.
     pub has_overload_protection: bool,
+    /// The rules that confine calls to some regions and clusters.
+    pub residency: Arc<DataResidency>,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// Whether exported services use the portable hash for session affinity.
@@ -80,6 +83,7 @@ impl ViewInputs {
             has_flat_network: self.has_flat_network,
             has_brownout_failover: self.has_brownout_failover,
             has_overload_protection: self.has_overload_protection,
+            residency: self.residency.clone(),
             has_portable_affinity: *self.has_portable_affinity.borrow_and_update(),
             forwarders: self.forwarders.clone(),
             agreement,

@@ -139,6 +139,7 @@ impl Gateway {
             has_overload_protection: true,
             has_portable_affinity: fixed(true),
             health_path: None,
+            residency: self.member.config.data_residency.clone(),
             forwarders: Default::default(),
             registry: self.member.registry.clone(),
             catalog,

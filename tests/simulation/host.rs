@@ -293,6 +293,7 @@ impl Host {
                 has_overload_protection: true,
                 has_portable_affinity: watch::channel(true).1,
                 health_path: None,
+                residency: Default::default(),
                 forwarders: Arc::default(),
                 registry,
                 catalog,

@@ -11,7 +11,7 @@
 //! | `path`, `selector`, `server_tls`, `tenancy`, `text` | values that rules are made of; the trusted namespaces |
 //! | `pattern`, `traffic` | string matchers; traffic policies |
 //! | `http`, `subsets` | routes and their destinations |
-//! | `authentication`, `external`, `ingress` | JWTs, external hosts, and listeners for external clients |
+//! | `authentication`, `external`, `ingress`, `residency` | JWTs, external hosts, ingress listeners, data residency |
 //! | `authorization`, `plugin`, `telemetry` | access policies, plug-ins, and settings of logs and traces |
 
 pub mod authentication;
@@ -22,6 +22,7 @@ pub mod ingress;
 pub mod path;
 pub mod pattern;
 pub mod plugin;
+pub mod residency;
 pub mod selector;
 pub mod server_tls;
 pub mod subsets;
@@ -40,7 +41,7 @@ use crate::service::AppProtocol;
 /// The latest version ("form") of the format of routing and authorization rules. A sidecar reports the version that it
 /// supports, and gets only rules that this version can express. Otherwise it would ignore unknown conditions, and admit
 /// more than a policy allows.
-pub const FORM: u32 = 7;
+pub const FORM: u32 = 8;
 
 /// Route kinds in order of precedence: the Gateway API's, then Istio's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -16,6 +16,7 @@ mod ingress;
 mod instances;
 mod policies;
 mod remote;
+mod residency;
 mod service;
 mod steering;
 
@@ -51,6 +52,7 @@ pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, Ingress
 pub use instances::AliasedInstance;
 pub use policies::PolicyTarget;
 pub use remote::{GatewayEndpoint, RemoteBackend, RemoteCluster};
+pub use residency::{Confinement, ResidencyVerdict};
 pub use service::{ConsumerTraffic, InstancesByCluster, Members, RemoteVariant, Service};
 pub use steering::{ClusterSteering, Steering};
 

@@ -26,6 +26,7 @@ mod external;
 mod options;
 mod plugins;
 mod processors;
+mod residency;
 mod routes;
 mod scopes;
 mod server_tls;
@@ -51,6 +52,7 @@ pub use difference::difference;
 pub use export_to::FORM as EXPORT_TO_FORM;
 pub use external::FORM as EXTERNAL_FORM;
 pub use plugins::FORM as PLUGINS_FORM;
+pub use residency::FORM as RESIDENCY_FORM;
 
 /// The most subscriptions that a sidecar keeps (the newest), and so the most that it sends at the start of a stream. A
 /// workload that calls more services than this is itself a proxy.

@@ -59,6 +59,9 @@ impl fmt::Display for GatewayConfig {
         self.flat_network.iter().try_for_each(|flat| writeln!(f, "flat_network: {flat}"))?;
         writeln!(f, "brownout_failover: {}", self.brownout_failover)?;
         writeln!(f, "overload_protection: {}", self.overload_protection)?;
+        if !self.data_residency.is_empty() {
+            writeln!(f, "data_residency: {}", serde_json::to_string(&self.data_residency).map_err(|_| fmt::Error)?)?;
+        }
         self.istio.iter().try_for_each(|istio| istio.fmt(f))?;
         writeln!(f, "dns:\n  upstreams: {}", listed(&self.dns.upstreams))?;
         writeln!(f, "  forward_for: {}", listed(&self.dns.forward_for))?;

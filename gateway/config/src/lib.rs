@@ -15,6 +15,7 @@ mod objects;
 mod pod;
 mod providers;
 mod read;
+mod residency;
 pub mod size;
 mod telemetry;
 mod timing;
@@ -35,6 +36,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
+use isthmus_model::rules::residency::DataResidency;
 use isthmus_model::view::Site;
 use isthmus_settings::istio::IstioConfig;
 use isthmus_settings::limits::ClientLimits;
@@ -123,6 +125,9 @@ pub struct GatewayConfig {
     pub brownout_failover: bool,
     /// Whether this cluster's instances have an adaptive concurrency limit, unless their Service sets another.
     pub overload_protection: bool,
+    /// The rules that confine this cluster's calls to some regions and clusters.
+    #[serde(skip_serializing_if = "DataResidency::is_empty")]
+    pub data_residency: Arc<DataResidency>,
     /// The settings for connecting to istiod, if the cluster also runs Istio. The sidecars of new pods get them too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub istio: Option<IstioConfig>,

@@ -22,7 +22,7 @@ use isthmus_settings::tree::{ConfigProblem, ConfigValue, Located};
 
 use super::{
     Advertise, ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol,
-    backup, declare, duration, east_west, is_loopback, objects, providers, telemetry, timing,
+    backup, declare, duration, east_west, is_loopback, objects, providers, residency, telemetry, timing,
 };
 use crate::{GatewayPod, Users};
 
@@ -82,6 +82,7 @@ fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfi
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
     let overload_protection = top.value("overload_protection", boolean).unwrap_or(true);
+    let data_residency = residency::read(top);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
     let dns = top.section("dns", |section| read_dns(section, listen.as_ref()));
     let providers = providers::read(top);
@@ -120,6 +121,7 @@ fn read_gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfi
         flat_network,
         brownout_failover,
         overload_protection,
+        data_residency,
         istio,
         dns,
         providers,

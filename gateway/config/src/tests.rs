@@ -159,7 +159,7 @@ fn every_problem_is_reported_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, standby_endpoints, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, vip_port, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, overload_protection, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, standby_endpoints, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, vip_port, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, overload_protection, data_residency, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
             ),
             (8, "`dns.upstreams`"),
         ]

@@ -102,6 +102,7 @@ pub(super) fn view_inputs(
         has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
         has_brownout_failover: config.brownout_failover,
         has_overload_protection: config.overload_protection,
+        residency: config.data_residency.clone(),
         has_portable_affinity: isthmus_federation::affinity::watch_switch(handle, member),
         forwarders: Arc::new(config.objects.trusted_forwarders()),
         registry: handle.registry(),

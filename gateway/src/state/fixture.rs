@@ -217,6 +217,7 @@ impl World {
             has_brownout_failover: true,
             has_overload_protection: true,
             health_path: None,
+            residency: config.data_residency.clone(),
             forwarders: Arc::default(),
             agreement: ReplicaFreshness { leader: None, stale_since: None },
         };

@@ -8,6 +8,7 @@ use http::header::HOST;
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
+use isthmus_model::service::headless::InstanceName;
 use isthmus_model::view::{Extent, View};
 
 use super::context::{Connection, ConnectionScope, Error, Exchange, ListenerRole, ServiceDestination};
@@ -177,6 +178,11 @@ fn unknown_host_reason(view: &View, host: &str) -> String {
         Some((name, cluster)) => (Some(name), Some(cluster)),
         None => (ServiceName::from_host(host), None),
     };
+    let named = InstanceName::from_host(host).map(|instance| (instance.service, instance.cluster));
+    let named = named.or_else(|| name.clone().zip(cluster.clone()));
+    if let Some(confinement) = named.and_then(|(service, cluster)| view.exclusion_of(&service, &cluster)) {
+        return format!("{host:?} may not be called from here: {confinement}");
+    }
     match (name, cluster) {
         (Some(name), _) if view.unimported.contains_key(&name) => {
             format!(

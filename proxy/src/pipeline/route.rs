@@ -305,6 +305,10 @@ async fn resolve_backend(
     backend: &RouteBackend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
+    if let Some(rule) = backend.forbidding_rule() {
+        let reason = format!("the route leads to an external host, which the data_residency rule {rule} forbids");
+        return Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, reason));
+    }
     let port = if backend.port == CALLED_PORT { called.port } else { backend.port };
     let mut found =
         if backend.external.is_some() { Lookup::NotFound } else { plane.find_service(&backend.service, port).await };

@@ -132,6 +132,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         has_brownout_failover: true,
         has_overload_protection: true,
         health_path: None,
+        residency: Default::default(),
         forwarders: Arc::default(),
         agreement: ReplicaFreshness::default(),
         targets: Default::default(),

@@ -269,9 +269,20 @@ fn fallback_watches(mut unreported: Vec<&WatchCandidate<'_>>) -> Vec<NodeId> {
 }
 
 /// Returns the clusters to watch for a called service: the first clusters in its failover order, and a few clusters
-/// with no gateway known to be up.
+/// with no gateway known to be up. Active sites that data residency excludes are watched too, because only a current
+/// report opens their standby.
 #[must_use]
 pub fn failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
+    let of_subsets = service.subsets.values().flat_map(|subset| &subset.confinement);
+    let active_sites: BTreeSet<&ClusterName> =
+        service.confinement.iter().chain(of_subsets).flat_map(|confinement| &confinement.active_sites).collect();
+
+    let mut clusters = callable_failover_clusters(service);
+    clusters.extend(active_sites.into_iter().take(FAILOVER_CLUSTERS_MAX).cloned());
+    clusters
+}
+
+fn callable_failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
     if service.remotes.len() <= FAILOVER_CLUSTERS_MAX {
         return service.remotes.iter().map(|remote| remote.cluster.name.clone()).collect();
     }

@@ -101,16 +101,30 @@ impl Registry {
         Locality { region: self.terms_of(cluster).region.unwrap_or_else(|| stated.region.clone()), ..stated.clone() }
     }
 
+    /// Whether an administrator is known to have chosen the name of `cluster`. An administrator cluster, such as the
+    /// founder, could give itself any name. Without terms, only the join tokens that are still on record tell.
+    #[must_use]
+    pub fn is_named_by_administrator(&self, cluster: &ClusterName) -> bool {
+        self.is_administrator(cluster)
+            || if self.terms().is_some() { self.terms_of(cluster).is_named } else { self.is_named_by_tokens(cluster) }
+    }
+
+    /// Whether other clusters' tokens have admitted `cluster`, and all of them state its name.
+    fn is_named_by_tokens(&self, cluster: &ClusterName) -> bool {
+        let admitted = |token: &&Token| token.minted_by != *cluster && self.has_admitted(token, cluster);
+        let names: Vec<bool> = self.tokens.values().filter(admitted).map(|token| token.is_of(cluster)).collect();
+        !names.is_empty() && !names.contains(&false)
+    }
+
     /// Initializes the members' terms from the join tokens that are still on record, unless the registry already has
     /// terms.
     pub(super) fn enable_terms(&mut self) {
         if self.terms().is_some() {
             return;
         }
-        let of = |cluster: &ClusterName| {
-            let admitted = |token: &&Token| token.minted_by != *cluster && self.has_admitted(token, cluster);
-            let names: Vec<bool> = self.tokens.values().filter(admitted).map(|token| token.is_of(cluster)).collect();
-            MembershipTerms { is_named: !names.is_empty() && !names.contains(&false), ..MembershipTerms::default() }
+        let of = |cluster: &ClusterName| MembershipTerms {
+            is_named: self.is_named_by_tokens(cluster),
+            ..MembershipTerms::default()
         };
         let all = self.nodes.values().map(|node| (node.cluster.clone(), of(&node.cluster))).collect();
         if let Some(federation) = self.federation_mut() {

@@ -37,6 +37,20 @@ impl ClusterTrust {
 #[serde(try_from = "String")]
 pub struct ClusterPattern(String);
 
+impl ClusterPattern {
+    /// The pattern as it was written.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether the pattern is a prefix, and `name` begins with it.
+    #[must_use]
+    pub fn is_prefix_of(&self, name: &str) -> bool {
+        self.0.strip_suffix('*').is_some_and(|prefix| name.starts_with(prefix))
+    }
+}
+
 impl FromStr for ClusterPattern {
     type Err = NameError;
 

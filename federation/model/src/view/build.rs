@@ -8,6 +8,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use ipnet::IpNet;
 
+use super::residency::ResidencyIndex;
 use super::{
     ConsumerTraffic, Coverage, GatewayEndpoint, Members, NamedCluster, ReadinessHistory, RemoteBackend, RemoteCluster,
     RemoteVariant, Service, Site, Steering, View,
@@ -21,6 +22,7 @@ use crate::registry::exports::{ExportsByCluster, RegisteredExport};
 use crate::registry::node::NodeId;
 use crate::rules::external;
 use crate::rules::http::{ByService, RouteTable};
+use crate::rules::residency::DataResidency;
 use crate::rules::subsets::{Subset, Subsets};
 use crate::rules::tenancy::TrustedForwarders;
 use crate::rules::traffic::TrafficPolicy;
@@ -65,6 +67,8 @@ pub struct ViewSources {
     pub has_brownout_failover: bool,
     /// Whether instances have an adaptive concurrency limit, unless their Service sets another.
     pub has_overload_protection: bool,
+    /// The rules that confine calls to some regions and clusters.
+    pub residency: Arc<DataResidency>,
     /// Whether exported services use the portable hash for session affinity.
     pub has_portable_affinity: bool,
     /// The callers that are trusted to report a request's original client.
@@ -77,11 +81,13 @@ impl ViewSources {
     /// Builds the whole view. A [`Builder`](super::Builder) derives the same view from the previous one.
     #[must_use]
     pub fn build(&self, generation: u64) -> View {
-        self.build_with(generation, &ByService::from_catalog(&self.catalog.routes))
+        let residency = ResidencyIndex::new(self);
+        let confined = Self { catalog: residency.catalog.clone(), ..self.clone() };
+        confined.build_with(generation, &ByService::from_catalog(&confined.catalog.routes), &residency)
     }
 
-    /// Like [`build`](Self::build), with the catalog's routes already indexed by service.
-    pub(super) fn build_with(&self, generation: u64, routes: &ByService) -> View {
+    /// Like [`build`](Self::build), with the catalog's routes already confined, and indexed by service.
+    pub(super) fn build_with(&self, generation: u64, routes: &ByService, residency: &ResidencyIndex) -> View {
         let registry = &self.registry;
         let clusters = self.remote_clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
         let (outside, by_namespace) = external::hosts_by_client_namespace(&self.catalog.outside);
@@ -112,7 +118,7 @@ impl ViewSources {
         let exported = registry.exports().iter().map(|(name, _)| name);
         let names: BTreeSet<&ServiceName> = exported.chain(self.catalog.services.keys()).collect();
         for name in names {
-            let service = self.build_service(name, &view.clusters, routes);
+            let service = self.build_service(name, &view.clusters, routes, residency);
             service.into_iter().for_each(|service| view.insert(Arc::new(service)));
             view.unimported.extend(self.is_unimported(name).then(|| (name.clone(), ())));
         }
@@ -183,6 +189,7 @@ impl ViewSources {
         name: &ServiceName,
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         routes: &ByService,
+        residency: &ResidencyIndex,
     ) -> Option<Service> {
         let offers = self.callable_exports(name);
         let local = self.catalog.services.get(name);
@@ -241,7 +248,7 @@ impl ViewSources {
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
             ..Service::new(name.clone())
         };
-        Some(self.with_destinations(service))
+        Some(residency.confine_service(&self.residency, self.with_destinations(service)))
     }
 
     /// Returns a service's options, restricted by the settings of the local cluster.
@@ -336,7 +343,8 @@ impl ViewSources {
             }
             parts
         });
-        Members { addresses: subset.addresses.clone(), elsewhere: elsewhere.collect(), traffic: subset.traffic.clone() }
+        let elsewhere = elsewhere.collect();
+        Members { addresses: subset.addresses.clone(), elsewhere, traffic: subset.traffic.clone(), confinement: None }
     }
 
     /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable. Of

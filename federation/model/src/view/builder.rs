@@ -13,6 +13,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
+use super::residency::ResidencyIndex;
 use super::{RemoteCluster, Service, View, ViewSources, names_at};
 use crate::catalog::LocalCatalog;
 use crate::health::PeerHealth;
@@ -22,25 +23,28 @@ use crate::rules::external;
 use crate::rules::http::{ByService, HttpRoute, changed_routes};
 use crate::value::map::key;
 
-/// Builds views one after the other, for one site and one range of virtual addresses.
+/// Builds views one after the other, for one site, one range of virtual addresses, and one set of residency rules.
 #[derive(Debug)]
 pub struct Builder {
     sources: ViewSources,
     /// The routes of the sources' catalog.
     routes: ByService,
+    residency: ResidencyIndex,
     view: Arc<View>,
 }
 
 impl Builder {
     /// Builds the first view from scratch.
     #[must_use]
-    pub fn new(sources: ViewSources) -> Self {
+    pub fn new(mut sources: ViewSources) -> Self {
+        let residency = ResidencyIndex::new(&sources);
+        sources.catalog = residency.catalog.clone();
         let routes = ByService::from_catalog(&sources.catalog.routes);
-        let view = Arc::new(sources.build_with(1, &routes));
-        Self { sources, routes, view }
+        let view = Arc::new(sources.build_with(1, &routes, &residency));
+        Self { sources, routes, residency, view }
     }
 
-    /// The sources of the last view.
+    /// The sources of the last view, with the routes as data residency has rewritten them.
     #[must_use]
     pub fn sources(&self) -> &ViewSources {
         &self.sources
@@ -53,10 +57,20 @@ impl Builder {
     }
 
     /// Returns the view of `sources`, or `None` if it equals the last one.
-    pub fn build_if_changed(&mut self, sources: ViewSources) -> Option<Arc<View>> {
+    pub fn build_if_changed(&mut self, mut sources: ViewSources) -> Option<Arc<View>> {
+        let residency = self.residency.next(&self.sources.registry, &sources);
+        sources.catalog = residency.catalog.clone();
         self.routes.apply_changes(&self.sources.catalog.routes, &sources.catalog.routes);
-        let next =
-            SourcesChange { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
+        let next = SourcesChange {
+            before: &self.sources,
+            now: &sources,
+            routes: &self.routes,
+            residency_before: &self.residency,
+            residency: &residency,
+            view: &self.view,
+        }
+        .next();
+        self.residency = residency;
         self.sources = sources;
         self.view = Arc::new(next?);
         Some(self.view.clone())
@@ -69,6 +83,8 @@ struct SourcesChange<'a> {
     now: &'a ViewSources,
     /// The current routes.
     routes: &'a ByService,
+    residency_before: &'a ResidencyIndex,
+    residency: &'a ResidencyIndex,
     /// The previous view.
     view: &'a View,
 }
@@ -202,7 +218,7 @@ impl<'a> SourcesChange<'a> {
     fn rebuild_services(&self, next: &mut View) {
         let mut rebuilt: Vec<(&ServiceName, Option<Service>)> = Vec::new();
         for name in self.affected_services(&next.clusters) {
-            let service = self.now.build_service(name, &next.clusters, self.routes);
+            let service = self.now.build_service(name, &next.clusters, self.routes, self.residency);
             match (self.now.is_unimported(name), next.unimported.contains_key(name)) {
                 (true, false) => drop(next.unimported.insert(name.clone(), ())),
                 (false, true) => drop(next.unimported.remove(name)),
@@ -255,11 +271,13 @@ impl<'a> SourcesChange<'a> {
         if before.has_portable_affinity != now.has_portable_affinity {
             touched.extend(self.view.services.keys());
         }
+        touched.extend(self.residency_before.changed_backends(self.residency));
         self.touched_by_aliases(&mut touched);
         self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);
         // A service embeds its remote clusters, so rebuild the services of each changed cluster.
-        for cluster in self.view.clusters.diff(clusters).map(key) {
+        let rejudged = self.residency_before.changed_clusters(self.residency);
+        for cluster in self.view.clusters.diff(clusters).map(key).chain(rejudged) {
             touched.extend(before.registry.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
             touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
         }

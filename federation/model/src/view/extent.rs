@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use super::{RemoteBackend, Service, Steering};
+use super::{Confinement, RemoteBackend, Service, Steering};
 use crate::name::alias::AliasId;
 use crate::name::{ClusterName, ServiceName};
 use crate::rules::http::ServiceRoutes;
@@ -154,6 +154,7 @@ impl Service {
             Extent::Cluster if self.spans_clusters() && !self.calls_may_leave_cluster() => {
                 self.cluster_ips.local_service.get_or_build(|| Self {
                     remotes: Vec::new(),
+                    confinement: None,
                     federated: false,
                     // Another cluster's export of the same name must not move the clients of a private service.
                     portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
@@ -177,8 +178,10 @@ impl Service {
     fn for_exporter(&self, extent: Extent, named: Option<&NamedCluster>) -> Self {
         let is_own = named.is_some_and(|named| named.is_local);
         let is_meant = |remote: &&RemoteBackend| named.is_some_and(|named| named.cluster == remote.cluster.name);
+        let is_excluded = |by: &Arc<Confinement>| named.is_some_and(|named| by.excluded.contains(&named.cluster));
         Self {
             alias: Some(extent),
+            confinement: self.confinement.clone().filter(is_excluded),
             exported_here: is_own,
             endpoints: if is_own { self.endpoints.clone() } else { Arc::from([]) },
             remotes: self.remotes.iter().filter(is_meant).cloned().collect(),
@@ -240,6 +243,7 @@ impl Service {
             self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
         Self {
             instance: Some(address),
+            confinement: None,
             options: ServiceOptions {
                 has_brownout_failover: false,
                 preference: Preference::None,

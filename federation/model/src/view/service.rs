@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::extent::DerivedService;
-use super::{AliasedInstance, ClusterIps, Extent, NamedCluster, RemoteBackend, Steering};
+use super::{AliasedInstance, ClusterIps, Confinement, Extent, NamedCluster, RemoteBackend, Steering};
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::rules::http::{RoutesByNamespace, ServiceRoutes};
 use crate::rules::tenancy::OTHER_CLIENTS;
@@ -32,6 +32,8 @@ pub struct Members {
     pub elsewhere: Vec<RemoteVariant>,
     /// The traffic policy for requests to the subset.
     pub traffic: Arc<TrafficPolicy>,
+    /// The effect of data residency on requests to the subset.
+    pub confinement: Option<Arc<Confinement>>,
 }
 
 /// A service's traffic policy and subsets for the clients of one namespace.
@@ -96,6 +98,8 @@ pub struct Service {
     pub in_transition: Vec<SocketAddr>,
     /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
+    /// Set if data residency has removed exports from `remotes` that this copy would otherwise reach.
+    pub confinement: Option<Arc<Confinement>>,
     /// The traffic policy for requests from the local cluster's clients.
     pub traffic: Arc<TrafficPolicy>,
     /// The routes for requests from the local cluster's clients. Without any, requests go to the service itself.
@@ -148,6 +152,7 @@ impl Service {
             endpoints: Arc::from([]),
             in_transition: Vec::new(),
             remotes: Vec::new(),
+            confinement: None,
             traffic: TrafficPolicy::shared_default(),
             routes: ServiceRoutes::default(),
             consumer_routes: Arc::default(),
@@ -189,6 +194,7 @@ impl Service {
             in_transition: self.in_transition.clone(),
             is_terminating: self.is_terminating,
             remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
+            confinement: members.confinement.clone(),
             traffic: members.traffic.clone(),
             portable_affinity: self.portable_affinity.clone().filter(|_| !self.is_private),
             options,
@@ -225,6 +231,7 @@ impl Service {
             addresses: subset.endpoints.iter().map(|endpoint| endpoint.address).collect(),
             elsewhere: subset.remotes.iter().map(variant).collect(),
             traffic: subset.traffic.clone(),
+            confinement: subset.confinement.clone(),
         };
         self.subsets.iter().map(|(name, subset)| (name.clone(), known(subset))).collect()
     }
@@ -244,10 +251,10 @@ impl Service {
         self.exported_here || !self.federated
     }
 
-    /// Whether calls to it may go to other clusters.
+    /// Whether calls to it may go to other clusters, or would without data residency.
     #[must_use]
     pub fn spans_clusters(&self) -> bool {
-        self.federated || !self.remotes.is_empty()
+        self.federated || !self.remotes.is_empty() || self.confinement.is_some()
     }
 
     /// Whether a local endpoint counts towards the capacity: as healthy, or else as lost.
@@ -427,11 +434,12 @@ impl Service {
         !self.endpoints.is_empty() || !self.remotes.is_empty()
     }
 
-    /// The ports under its global name: those that a cluster exports.
+    /// The ports under its global name: those that a cluster exports, or all if an exporter is excluded.
     pub fn offered_ports(&self) -> impl Iterator<Item = &ServicePort> {
+        let has_all = self.exported_here || self.confinement.is_some();
         self.ports
             .iter()
-            .filter(|port| self.exported_here || self.remotes.iter().any(|remote| remote.ports.contains(&port.port)))
+            .filter(move |port| has_all || self.remotes.iter().any(|remote| remote.ports.contains(&port.port)))
     }
 
     /// The traffic policy for this port.
@@ -459,7 +467,7 @@ impl Service {
         self.steering.as_deref().filter(|_| self.is_split_across_clusters())
     }
 
-    fn is_split_across_clusters(&self) -> bool {
+    pub(crate) fn is_split_across_clusters(&self) -> bool {
         self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
     }
 

@@ -2,6 +2,7 @@
 
 mod incremental;
 mod instances;
+mod residency;
 mod saved_catalogs;
 mod servers;
 
@@ -21,7 +22,8 @@ use crate::registry::command::{Command, RegistryEntry};
 use crate::registry::node::Introduction;
 use crate::registry::node::NodeId;
 use crate::registry::outcome::Outcome;
-use crate::registry::token::TokenId;
+use crate::registry::token::{Grant, TokenId};
+use crate::rules::residency::DataResidency;
 use crate::service::selection::Selection;
 use crate::service::{
     AppProtocol, Endpoint, Export, HealthCheck, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings, TunnelRules,
@@ -40,6 +42,7 @@ struct World {
     health: LocalHealth,
     vip_range: Option<IpNet>,
     agreement: ReplicaFreshness,
+    residency: Arc<DataResidency>,
     clock: u64,
 }
 
@@ -99,6 +102,7 @@ impl World {
             health: LocalHealth::default(),
             vip_range: Some("127.11.0.0/16".parse().expect("a range")),
             agreement: ReplicaFreshness::default(),
+            residency: Arc::default(),
             clock: 0,
         };
         let federation = world.site.federation.clone();
@@ -113,10 +117,13 @@ impl World {
     }
 
     fn join(&mut self, newcomer: Introduction) -> NodeId {
+        self.join_with(fixture::join(newcomer.cluster.as_str()), newcomer)
+    }
+
+    fn join_with(&mut self, grant: Grant, newcomer: Introduction) -> NodeId {
         let key = newcomer.requests.gateway_key.0[0];
         let id = TokenId::from_random([key; 8]);
         let secret_hash = Digest([0; 32]);
-        let grant = fixture::join(newcomer.cluster.as_str());
         let gateway = newcomer.gateway.clone();
         self.apply(
             "us-east",
@@ -171,6 +178,7 @@ impl World {
             has_brownout_failover: true,
             has_overload_protection: true,
             health_path: None,
+            residency: self.residency.clone(),
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
             targets: Default::default(),

@@ -26,7 +26,8 @@ use isthmus_model::view::{
 };
 
 use super::{
-    CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, options, routes, steering, traffic,
+    CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, options, residency, routes, steering,
+    traffic,
 };
 use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
@@ -162,6 +163,7 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
             .iter()
             .map(|record| remote_backend(&name, record, clusters))
             .collect::<Result<_, _>>()?,
+        confinement: record.confinement.as_ref().map(residency::decode).transpose()?,
         traffic: traffic::decode(record.traffic.as_ref())?,
         routes: routes::decode(&record.routes)?,
         cluster_ips: cluster_ips.into(),
@@ -226,7 +228,8 @@ fn subset(record: &control::Subset) -> Result<(Label, Members), WireError> {
             capacity: Capacity { ready: part.ready, total: part.total },
         })
     });
-    let members = Members { addresses, elsewhere: elsewhere.collect::<Result<_, WireError>>()?, traffic };
+    let confinement = record.confinement.as_ref().map(residency::decode).transpose()?;
+    let members = Members { addresses, elsewhere: elsewhere.collect::<Result<_, WireError>>()?, traffic, confinement };
     Ok((field::name("services.subsets.name", &record.name)?, members))
 }
 

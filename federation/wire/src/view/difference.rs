@@ -12,7 +12,7 @@ use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, PolicyTarget, RemoteBackend, Service, Site, View};
 
-use super::{Asked, authentication, authorization, encode, external, plugins};
+use super::{Asked, authentication, authorization, encode, external, plugins, residency};
 use crate::control;
 
 /// Returns the next view of a sidecar that has `from` and subscribes to `asked`, given the gateway's `full` view, and
@@ -147,6 +147,10 @@ fn adapt(services: &mut OrdMap<ServiceName, Arc<Service>>, full: &View, asked: &
     };
     let selected: Vec<_> = services.values().filter_map(own_routes).collect();
     services.extend(selected.into_iter().map(|service| (service.name.clone(), service)));
+    if asked.rules_form < residency::FORM {
+        let confined: Vec<_> = services.values().filter_map(|service| residency::for_older_sidecar(service)).collect();
+        services.extend(confined.into_iter().map(|service| (service.name.clone(), Arc::new(service))));
+    }
     let too_new = |service: &&Arc<Service>| service.routes.form() > asked.rules_form;
     let unrouted: Vec<_> = services.values().filter(too_new).map(|service| without_routes(service)).collect();
     services.extend(unrouted.into_iter().map(|service| (service.name.clone(), service)));
@@ -292,6 +296,7 @@ fn same(service: &Service, other: &Service) -> bool {
         endpoints,
         in_transition,
         remotes,
+        confinement,
         traffic,
         routes,
         headless,
@@ -326,6 +331,7 @@ fn same(service: &Service, other: &Service) -> bool {
         && *in_transition == other.in_transition
         && remotes.len() == other.remotes.len()
         && remotes.iter().zip(&other.remotes).all(|(remote, other)| same_backend(remote, other))
+        && *confinement == other.confinement
         && (Arc::ptr_eq(traffic, &other.traffic) || *traffic == other.traffic)
         && *routes == other.routes
         && *headless == other.headless

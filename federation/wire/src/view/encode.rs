@@ -10,7 +10,7 @@ use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, ServicePort};
 use isthmus_model::view::{GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::RemoteClusters;
-use super::{export_to, options, routes, steering, traffic};
+use super::{export_to, options, residency, routes, steering, traffic};
 use crate::{control, instances, sidecars};
 
 pub(super) fn clusters(clusters: &RemoteClusters) -> control::Clusters {
@@ -83,6 +83,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         is_private,
         endpoints,
         remotes,
+        confinement,
         traffic,
         routes,
         headless,
@@ -114,6 +115,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         export_to: export_to.as_deref().map(export_to::encode),
         endpoints: endpoints.iter().map(|one| endpoint(service, one)).collect(),
         remotes: remotes.iter().map(remote).collect(),
+        confinement: confinement.as_deref().map(residency::encode),
         traffic: traffic::encode(traffic),
         routes: routes::encode(routes),
         cluster_ips: cluster_ips.addresses.iter().map(ToString::to_string).collect(),
@@ -141,6 +143,7 @@ fn subset(name: &Label, subset: &Members) -> control::Subset {
         addresses: subset.addresses.iter().map(ToString::to_string).collect(),
         traffic: traffic::encode(&subset.traffic),
         elsewhere: elsewhere.collect(),
+        confinement: subset.confinement.as_deref().map(residency::encode),
     }
 }
 

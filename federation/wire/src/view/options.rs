@@ -117,8 +117,12 @@ mod tests {
 
     /// Returns a gateway's view with one service, which has `options` and one subset.
     fn gateway_view(options: &ServiceOptions) -> View {
-        let members =
-            Members { addresses: BTreeSet::new(), elsewhere: Vec::new(), traffic: TrafficPolicy::shared_default() };
+        let members = Members {
+            addresses: BTreeSet::new(),
+            elsewhere: Vec::new(),
+            traffic: TrafficPolicy::shared_default(),
+            confinement: None,
+        };
         let subsets = BTreeMap::from([("v1".parse().expect("valid"), members)]);
         let service = Service { options: options.clone(), ..Service::new(service_name(1)) };
         View::empty(site(), Coverage::Complete).with_services([service.with_subsets(&subsets)])

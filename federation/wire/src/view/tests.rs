@@ -174,7 +174,12 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
     });
     let remotes = btree_map(0..4_u8, (any::<bool>(), 0..3_u32), 0..4);
     let subset = (btree_set((1..5_u8).prop_map(|host| [127, 1, 0, host].into()), 0..3), traffic());
-    let subset = subset.prop_map(|(addresses, traffic)| Members { addresses, elsewhere: std::vec![], traffic });
+    let subset = subset.prop_map(|(addresses, traffic)| Members {
+        addresses,
+        elsewhere: std::vec![],
+        traffic,
+        confinement: None,
+    });
     let subsets = btree_map(prop_oneof![Just("v1"), Just("v2")], subset, 0..3);
     let treated = (traffic(), routes::routes(), headless(), subsets);
     (vec(port, 0..3), any::<(bool, bool, bool)>(), vec(endpoint(), 0..3), remotes, treated).prop_map(

@@ -11,6 +11,7 @@ use std::time::Duration;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{HostPattern, valid};
+use isthmus_model::rules::residency::RESIDENCY_PREFIX;
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::rules::subsets::SUBSETS_MAX;
 use isthmus_model::rules::traffic::{
@@ -86,6 +87,10 @@ pub(crate) fn convert(
     );
     let traffic = policy(traffic_policy, TrafficPolicy::default(), own, warnings)?;
     let subsets = subsets.into_iter().map(|SubsetSpec { name, labels, traffic_policy }| {
+        if name.starts_with(RESIDENCY_PREFIX) {
+            let reason = format!("subsets.name: names that begin with {RESIDENCY_PREFIX} are reserved: choose another");
+            return Err(FieldError::about(name, reason));
+        }
         let name = label("subsets.name", &name)?;
         Ok(SubsetRecord { name, labels, traffic: policy(traffic_policy, traffic.clone(), own, warnings)? })
     });

@@ -36,7 +36,8 @@ pub fn deciding_rule(service: &Service, port: u16, local_cluster: &ClusterName) 
     let evacuated = standings().filter(|(_, standing)| standing.evacuated_permille > 0);
     let evacuated = evacuated
         .map(|(cluster, standing)| format!("{cluster} is evacuated by {} %", standing.evacuated_permille / 10));
-    std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
+    let confinement = service.confinement.as_ref().map(ToString::to_string);
+    std::iter::once(rule).chain(overruled).chain(evacuated).chain(confinement).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the clusters that get calls for `port` from the cluster `local_cluster`, with their shares in per mille.
@@ -68,8 +69,11 @@ pub fn why_no_instance(called: &Service, whole: &Service) -> String {
     let elsewhere = whole.remotes.iter().filter(|remote| remote.capacity.ready > 0);
     let having: Vec<&str> = here.into_iter().chain(elsewhere.map(|remote| remote.cluster.name.as_str())).collect();
     let having = having.join(", ");
+    let confinement = called.confinement.as_ref().or(whole.confinement.as_ref().filter(|_| having.is_empty()));
     if called.options.preference == Preference::OnlyNode {
         format!("no instance of {name} is ready on this node")
+    } else if let Some(confinement) = confinement {
+        format!("no instance of {name} is ready where this call may go: {confinement}")
     } else if let Some(subset) = &called.subset {
         format!("no instance of {name} is ready in the subset {subset}")
     } else if having.is_empty() {

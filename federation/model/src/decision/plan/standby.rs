@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::steered::cluster_sort_key;
-use super::{Upstream, UpstreamKey, WHOLE, remote, uses_export_steering};
+use super::{Upstream, UpstreamKey, WHOLE, is_closed_by_residency, remote, uses_export_steering};
 use crate::health::Reach;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
@@ -180,7 +180,7 @@ fn healthy_endpoints(service: &Service, port: u16) -> impl Iterator<Item = &Endp
     serving.filter(move |endpoint| endpoint.is_healthy_on(port))
 }
 
-/// Lists the clusters that offer `port`, all closed.
+/// Lists the clusters that offer `port` and that a decision may open, all closed.
 fn exporters(service: &Service, port: u16) -> impl Iterator<Item = ExporterState> {
     let is_local = service.exported_here || (service.offers_local_instances() && !service.endpoints.is_empty());
     let local = is_local.then(|| (None, healthy_endpoints(service, port).next().is_some()));
@@ -188,16 +188,18 @@ fn exporters(service: &Service, port: u16) -> impl Iterator<Item = ExporterState
     let remotes = remotes.map(|remote| (Some(remote.cluster.clone()), remote.capacity.ready > 0));
     let steering = service.steering().filter(|_| uses_export_steering(service, port));
 
-    local.into_iter().chain(remotes).map(move |(cluster, has_instance): (Option<Arc<RemoteCluster>>, bool)| {
-        let name = cluster.as_ref().map(|cluster| &cluster.name);
-        ExporterState {
-            steering: steering.map(|steering| steering.for_cluster(name)).unwrap_or_default(),
-            cluster,
-            skip_reason: (!has_instance).then_some(SkipReason::NoInstance),
-            is_open: false,
-            is_skipped: false,
-        }
-    })
+    let all =
+        local.into_iter().chain(remotes).map(move |(cluster, has_instance): (Option<Arc<RemoteCluster>>, bool)| {
+            let name = cluster.as_ref().map(|cluster| &cluster.name);
+            ExporterState {
+                steering: steering.map(|steering| steering.for_cluster(name)).unwrap_or_default(),
+                cluster,
+                skip_reason: (!has_instance).then_some(SkipReason::NoInstance),
+                is_open: false,
+                is_skipped: false,
+            }
+        });
+    all.filter(move |exporter| !is_closed_by_residency(service, port, exporter.name()))
 }
 
 /// Whether the clusters that offer `port` differ in priority.

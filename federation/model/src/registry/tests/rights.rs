@@ -223,6 +223,7 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         vip_range: None,
         ingress: None,
         health_path: None,
+        residency: Default::default(),
         has_flat_network: false,
         has_portable_affinity: true,
         has_brownout_failover: false,

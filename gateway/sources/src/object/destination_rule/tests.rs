@@ -100,6 +100,7 @@ fn unsupported_settings_are_rejected_with_a_reason() {
         (json!({"host": "a", "trafficPolicy": {"loadBalancer": {"simple": "PASSTHROUGH"}}}), "PASSTHROUGH"),
         (json!({"host": "a", "trafficPolicy": {"tunnel": {}}}), "tunnel"),
         (json!({"host": "a", "subsets": [{"name": "V_1"}]}), "subsets.name"),
+        (json!({"host": "a", "subsets": [{"name": "data-residency-eu"}]}), "reserved"),
         (json!({"host": "a", "traficPolicy": {}}), "unknown field"),
     ] {
         let refused = read(spec.clone());

@@ -45,6 +45,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         has_brownout_failover: true,
         has_overload_protection: true,
         health_path: None,
+        residency: Default::default(),
         forwarders: Arc::default(),
         agreement: Default::default(),
         targets: Default::default(),
