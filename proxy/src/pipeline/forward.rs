@@ -200,7 +200,8 @@ pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: O
             Error::no_response(format!("{name} did not answer: {reason}"))
         }
         Some(AttemptFailure { delivery, reason, .. }) => {
-            let error = Error::unavailable(format!("{name} cannot be reached: {}", plane.failure_reason(reason)));
+            let rule = service.confinement.as_ref().map(|confinement| format!("; {confinement}")).unwrap_or_default();
+            let error = Error::unavailable(format!("{name} cannot be reached: {}{rule}", plane.failure_reason(reason)));
             if *delivery == Delivery::NoCapacity { Error { flag: NO_CAPACITY, ..error } } else { error }
         }
     }
