@@ -349,6 +349,11 @@ impl PoolState {
             || matches!(selection, Selection::Sidecar { id, .. } if view.is_sidecar_gone(*id, cluster, service))
     }
 
+    /// Whether data residency excludes the cluster of a session.
+    fn is_excluded(&self, (destination, service): &SessionPoolKey) -> bool {
+        destination.cluster().is_some_and(|cluster| self.view.borrow().exclusion_of(service, cluster).is_some())
+    }
+
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.
     fn remove_session(&self, key: &SessionPoolKey, session: &Arc<Session>) {
         let mut slots = self.slots.lock();

@@ -198,6 +198,10 @@ async fn drive_connection(
             () = &mut watching => break connection.await,
             () = &mut check => {
                 check = OnWake::new(sleep(IDLE_CHECK_INTERVAL));
+                // Dropping the connection resets its streams, which would otherwise go on crossing the border.
+                if pool.upgrade().is_some_and(|pool| pool.is_excluded(&key)) {
+                    break Err(h2::Reason::CANCEL.into());
+                }
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
                     && (session.idle_for() >= SESSION_IDLE_TIMEOUT || !session.is_open() || pool.is_gateway_down(&key, session.fallback))
                 {
