@@ -333,9 +333,11 @@ impl Agent {
         let plugins = if view.plugins.is_empty() { 0 } else { isthmus_wire::view::PLUGINS_FORM };
         let lists_callers = view.services.values().any(|service| service.export_to.is_some());
         let callers = if lists_callers { isthmus_wire::view::EXPORT_TO_FORM } else { 0 };
+        let is_confined = view.services.values().any(|service| service.confinement.is_some());
         view.authorizations
             .values()
             .map(|policy| policy.says.form())
+            .chain(is_confined.then_some(isthmus_wire::view::RESIDENCY_FORM))
             .max()
             .unwrap_or(0)
             .max(tokens)
