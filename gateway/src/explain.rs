@@ -29,6 +29,10 @@ const NO_TOKEN: u32 = 401;
 /// The status of a dry run whose call depends on an external authorization service, which a dry run does not ask.
 const DEPENDS: u32 = 202;
 
+/// The remedy for a call that data residency leaves without an instance.
+const WITHIN_RESIDENCY: &str =
+    "use instances in a cluster that the rule allows, or change `data_residency`: see docs/how-to/data-residency.md";
+
 /// The inputs of an explanation.
 pub(crate) struct Facts<'a> {
     pub(crate) now: &'a GatewaySnapshot,
@@ -344,6 +348,11 @@ impl Facts<'_> {
                     format!("the local name does not fail over, and would find no instance here; ready: {}", ready()),
                     remedy,
                 );
+            }
+            if let Some(confinement) = self.confinement().filter(|_| !stays && result.upstream.is_empty()) {
+                let without = self.asked.without.as_ref().map(|lost| format!("without {lost}, ")).unwrap_or_default();
+                let text = format!("{without}no instance may take the call: {confinement}; ready: {}", ready());
+                return Bad(text, WITHIN_RESIDENCY.to_owned());
             }
             if let Some(lost) = self.asked.without.as_ref().filter(|_| result.upstream.is_empty()) {
                 let remedy =

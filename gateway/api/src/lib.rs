@@ -93,7 +93,7 @@ pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
 pub use membership::{
     AddressFound, AddressHint, Audit, ClusterLoss, Departed, EvacuatedService, EvacuationPlan, GatewayRemoval,
-    LinkTest, MembershipChange, MembershipChanged,
+    LinkTest, MembershipChange, MembershipChanged, ResidencyRule,
 };
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
@@ -179,6 +179,9 @@ pub struct Status {
     /// Data planes that run plug-ins on a kernel without Landlock.
     #[serde(default)]
     pub without_landlock: WithoutLandlock,
+    /// The rules that confine this cluster's calls.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_residency: Vec<ResidencyRule>,
 }
 
 /// Data planes whose plug-ins are restricted by seccomp alone.

@@ -119,6 +119,21 @@ pub struct ClusterLoss {
     pub overloaded: Vec<EvacuatedService>,
 }
 
+/// A rule of `data_residency`, and its effect on the other clusters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResidencyRule {
+    /// The rule's name.
+    pub name: Label,
+    /// The namespaces that it covers.
+    pub namespaces: Vec<Label>,
+    /// The single services that it covers.
+    pub services: Vec<ServiceName>,
+    /// The other clusters that may get their calls.
+    pub allowed: Vec<ClusterName>,
+    /// The remaining clusters.
+    pub excluded: Vec<ClusterName>,
+}
+
 /// The changes of membership and trust, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {

@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 
 use isthmus_api::{
-    ClusterLoss, Event, Issuance, Member, RegistryState, Role, Status, UnboundVip, Vips, WithoutLandlock, time,
+    ClusterLoss, Event, Issuance, Member, RegistryState, ResidencyRule, Role, Status, UnboundVip, Vips,
+    WithoutLandlock, time,
 };
 
 use super::table::printable;
@@ -37,9 +38,15 @@ pub(super) fn table(status: &Status) -> String {
         ("agreement", agreement_line(registry)),
         ("survives", format!("registry: {}", printable(&status.survives))),
     ];
-    let losses = status.losses.iter().flat_map(|losses| cluster_loss_lines(losses)).map(|line| ("", line));
+    let losses = status
+        .losses
+        .iter()
+        .flat_map(|losses| cluster_loss_lines(losses, &status.data_residency))
+        .map(|line| ("", line));
     let ongoing = status.ongoing.iter().flat_map(|events| ongoing_event_lines(events));
     let ongoing = std::iter::once("failovers").chain(std::iter::repeat("")).zip(ongoing);
+    let residency =
+        std::iter::once("residency").chain(std::iter::repeat("")).zip(status.data_residency.iter().map(residency_line));
     let others = [
         ("issuance", issuance_line(&status.issuance)),
         ("clusters", format!("{} up, {} down{unknown}", clusters.up, clusters.down)),
@@ -49,7 +56,7 @@ pub(super) fn table(status: &Status) -> String {
     ];
     let registry_problems = registry.problems.iter().map(|problem| ("", printable(problem)));
     let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
-    let lines = own.into_iter().chain(losses).chain(ongoing).chain(others);
+    let lines = own.into_iter().chain(losses).chain(ongoing).chain(residency).chain(others);
     lines.chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<11} {value}");
@@ -58,9 +65,16 @@ pub(super) fn table(status: &Status) -> String {
 }
 
 /// Returns the output lines that say whether the exported services survive the loss of each cluster.
-fn cluster_loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
+fn cluster_loss_lines(losses: &[ClusterLoss], rules: &[ResidencyRule]) -> Vec<String> {
     let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
-        let lost = only_there.iter().map(|service| format!("{service} is ready only there"));
+        let lost = only_there.iter().map(|service| {
+            let covers =
+                |rule: &&ResidencyRule| rule.namespaces.contains(&service.namespace) || rule.services.contains(service);
+            match rules.iter().filter(covers).find(|rule| !rule.excluded.contains(cluster)) {
+                Some(rule) => format!("{service} is ready only there within the rule {}", rule.name),
+                None => format!("{service} is ready only there"),
+            }
+        });
         let loads = overloaded.iter().filter_map(|one| {
             Some(format!("{} would carry {:.1} times its load", one.service, one.overload_factor(100)?))
         });
@@ -73,6 +87,18 @@ fn cluster_loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
         lines.push(format!("exports: the loss of any {which} cluster, by their instances; try the calls with `isthmus cluster test-failover`"));
     }
     lines
+}
+
+fn residency_line(ResidencyRule { name, namespaces, services, allowed, excluded }: &ResidencyRule) -> String {
+    let listed = |all: Vec<String>| truncate_list(all.into_iter(), "isthmus status -o json").join(", ");
+    let covered = namespaces.iter().map(ToString::to_string).chain(services.iter().map(ToString::to_string));
+    let covered = listed(covered.collect());
+    let allowed =
+        listed(std::iter::once("this cluster".to_owned()).chain(allowed.iter().map(ToString::to_string)).collect());
+    match listed(excluded.iter().map(ToString::to_string).collect()).as_str() {
+        "" => format!("{name}: calls to {covered} go only to {allowed}"),
+        excluded => format!("{name}: calls to {covered} go only to {allowed}; not to {excluded}"),
+    }
 }
 
 fn ongoing_event_lines(events: &[Event]) -> Vec<String> {

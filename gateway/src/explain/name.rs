@@ -8,7 +8,7 @@ use isthmus_model::view::Service;
 use isthmus_wire::observe::DryRunResult;
 
 use super::StepResult::{self, Bad, Good};
-use super::{Facts, listed};
+use super::{Facts, WITHIN_RESIDENCY, listed};
 use crate::state::GatewaySnapshot;
 
 /// Returns the target instance if the request uses a per-instance host name.
@@ -59,6 +59,12 @@ impl Facts<'_> {
             let meant = meant.map(|name| format!("did you mean {name}? If not: ")).unwrap_or_default();
             return Bad(format!("no cluster exports {to}, and {own} does not have it"), meant + &export());
         };
+        let host = self.asked.host.as_deref().unwrap_or_default();
+        let named = InstanceName::from_host(host).map(|instance| instance.cluster);
+        let named = named.or_else(|| ServiceName::from_host_in(host).map(|(_, cluster)| cluster));
+        if let Some(confinement) = named.and_then(|cluster| self.now.snapshot.exclusion_of(to, &cluster)) {
+            return Bad(format!("{host} may not be called from {own}: {confinement}"), WITHIN_RESIDENCY.to_owned());
+        }
         let ports: Vec<u16> = match called_instance(service, self.asked) {
             Some(instance) => instance.ports.values().copied().collect(),
             None => service.ports.iter().map(|port| port.port).collect(),
@@ -157,7 +163,8 @@ impl Facts<'_> {
             (None, None) => {
                 let here = service.exported_here.then_some(self.own_cluster());
                 let there = service.remotes.iter().map(|remote| &remote.cluster.name);
-                (format!("offered by {}", listed(here.into_iter().chain(there))), service.vip)
+                let excluded = service.confinement.iter().flat_map(|confinement| &confinement.excluded);
+                (format!("offered by {}", listed(here.into_iter().chain(there).chain(excluded))), service.vip)
             }
         };
         Good(format!("{text}{}", address.map(|address| format!("; DNS answers {address}")).unwrap_or_default()))

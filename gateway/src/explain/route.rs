@@ -2,8 +2,9 @@
 
 use isthmus_api::{EntryPoint, ExplainRequest};
 use isthmus_model::decision::plan::deciding_rule;
-use isthmus_model::rules::http::{RoutableRequest, RouteRule};
+use isthmus_model::rules::http::{HttpRoute, RoutableRequest, RouteRule};
 use isthmus_model::rules::text::TextMatch;
+use isthmus_model::view::Confinement;
 use isthmus_wire::observe::{Cause, DryRunResult};
 
 use super::StepResult::{self, Bad, Good};
@@ -63,8 +64,12 @@ impl Facts<'_> {
         }
         self.tried(Cause::Route, failed, |DryRunResult { backend, .. }| {
             let rule = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}"));
-            let shares: String =
-                rule.into_iter().chain(self.moved_calls.iter().map(|moved| format!("; moved: {moved}"))).collect();
+            // The rule for the shares includes the confinement of the whole service.
+            let of_service = rule.as_ref().and_then(|_| self.backend()?.confinement.as_deref());
+            let confinement = self.confinement().filter(|own| !self.asked.local && of_service != Some(*own));
+            let confinement = confinement.map(|confinement| format!("; {confinement}"));
+            let moved = self.moved_calls.iter().map(|moved| format!("; moved: {moved}"));
+            let shares: String = rule.into_iter().chain(confinement).chain(moved).collect();
             match &route {
                 Some(route) => format!("{route} leads to {backend}{shares}"),
                 None if backend.starts_with(&format!("{to}:")) => format!("to the service itself{shares}"),
@@ -73,9 +78,24 @@ impl Facts<'_> {
         })
     }
 
-    /// Returns the name of the route that matches the call. The dry run cannot report it, because data planes receive
-    /// rules without names.
-    fn applied_route(&self) -> Option<String> {
+    /// Returns the effect of data residency on a call that may go to any cluster.
+    pub(super) fn confinement(&self) -> Option<&Confinement> {
+        if self.asked.host.as_ref().is_some_and(|host| *host != self.asked.to.host()) {
+            return None;
+        }
+        let backend = self.backend()?;
+        let subset = match &self.asked.entry {
+            Some(EntryPoint::Ingress { subset, .. }) => subset.clone(),
+            _ => self
+                .applied_rule()
+                .and_then(|rule| rule.backends().find(|one| one.service == backend.name)?.subset.clone()),
+        };
+        let subset = subset.and_then(|name| backend.subsets.get(&name));
+        subset.map_or(backend, AsRef::as_ref).confinement.as_deref()
+    }
+
+    /// Returns the rule of a route that matches the call.
+    fn applied_rule(&self) -> Option<RouteRule> {
         let service = self.called()?;
         let (port, protocol) = called_port(self.now, self.asked)?;
         let to = &self.asked.to;
@@ -92,9 +112,22 @@ impl Facts<'_> {
             Some(_) => routes.find_connection_rule(port, None)?,
             None => routes.for_port(port)?.match_request(&BareRequest { asked: self.asked, port })?.rule,
         };
+        Some(rule.clone())
+    }
+
+    /// Returns the name of the route that matches the call. The dry run cannot report it, because data planes receive
+    /// rules without names.
+    fn applied_route(&self) -> Option<String> {
+        let rule = &self.applied_rule()?;
+        let has_rule = |route: &HttpRoute, is_same: &dyn Fn(&RouteRule) -> bool| {
+            let confined = self.now.config.data_residency.confine_route(route);
+            confined.as_ref().unwrap_or(route).all_rules().any(is_same)
+        };
         let with_rule = |is_same: &dyn Fn(&RouteRule) -> bool| {
             let mut all = self.now.source.catalog.routes.iter();
-            all.find(|(_, route)| route.parent_services().any(|parent| parent == to) && route.all_rules().any(is_same))
+            all.find(|(_, route)| {
+                route.parent_services().any(|parent| *parent == self.asked.to) && has_rule(route, is_same)
+            })
         };
         // Fall back to comparing actions: a caller-specific rule is a copy with fewer matches, so it does not equal the
         // original.

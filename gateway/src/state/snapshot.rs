@@ -10,6 +10,7 @@ mod machines;
 mod membership;
 mod paths;
 mod replicas;
+mod residency;
 mod routes;
 mod services;
 mod steering;
@@ -153,6 +154,7 @@ impl GatewaySnapshot {
                 gateway: self.plugins.values().any(|plugin| plugin.lacks_landlock),
                 sidecars: self.sidecars_without_landlock,
             },
+            data_residency: self.residency_rules(),
         }
     }
 
@@ -213,7 +215,7 @@ impl GatewaySnapshot {
         let refused = self.refused.iter();
         let refused = refused.map(|(workload, why)| problem(format!("sidecar of {workload}"), "error", why));
         let empty = self.empty_services.iter();
-        let empty = empty.map(|name| problem(format!("service {name}"), "warning", WITHOUT_INSTANCES));
+        let empty = empty.map(|name| problem(format!("service {name}"), "warning", &self.why_empty(name)));
         let clocks = self.clocks_apart().into_iter().map(|(name, ahead)| {
             let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
             problem(format!("cluster {name}"), "warning", &why)
@@ -254,8 +256,17 @@ impl GatewaySnapshot {
             .chain(self.missing_backends())
             .chain(self.missing_keepers())
             .chain(self.shared_exports());
-        let problems = problems.chain(self.export_conflicts()).chain(self.membership_problems()).collect();
+        let problems = problems.chain(self.export_conflicts()).chain(self.membership_problems());
+        let problems = problems.chain(self.residency_problems()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
+    }
+
+    /// Returns the problem text for a service that was called and has no instance.
+    fn why_empty(&self, name: &ServiceName) -> String {
+        match self.snapshot.services.get(name).and_then(|service| service.confinement.as_ref()) {
+            Some(confinement) => format!("it was called, but {confinement}: run and export it in an allowed cluster"),
+            None => WITHOUT_INSTANCES.to_owned(),
+        }
     }
 
     /// Returns the problems of objects whose resources are missing, and of fetched plug-ins that this gateway cannot

@@ -50,11 +50,9 @@ impl GatewaySnapshot {
         takes_calls: impl Fn(&ClusterName) -> bool,
     ) -> Vec<api::EvacuatedService> {
         let service = |name: &ServiceName| {
-            let others = self
-                .registry
-                .substitute_exporters(cluster, name, members)
-                .into_iter()
-                .filter(|other| *other != cluster && takes_calls(other));
+            let others = self.registry.substitute_exporters(cluster, name, members).into_iter().filter(|other| {
+                *other != cluster && takes_calls(other) && self.residency_allows_move(name, cluster, other)
+            });
             let ready_elsewhere =
                 others.map(|other| self.count_ready_instances(other, name)).fold(0, u32::saturating_add);
             api::EvacuatedService {
@@ -64,6 +62,17 @@ impl GatewaySnapshot {
             }
         };
         self.registry.exports_of(cluster).keys().map(service).collect()
+    }
+
+    /// Whether data residency lets this cluster's calls to a service move `from` one cluster `to` another. Calls that
+    /// cannot be at the first one are those of other clusters, whose rules are unknown here.
+    fn residency_allows_move(&self, name: &ServiceName, from: &ClusterName, to: &ClusterName) -> bool {
+        let confinement = self.snapshot.services.get(name).and_then(|service| service.confinement.as_deref());
+        let may_call = |cluster: &ClusterName| {
+            let remote = Some(cluster).filter(|cluster| **cluster != self.config.cluster);
+            confinement.is_none_or(|by| !by.excluded.contains(cluster) && !by.is_closed(remote))
+        };
+        may_call(to) || !may_call(from)
     }
 
     /// The ready instances of a service in a cluster, whether or not this cluster imports it.
