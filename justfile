@@ -60,6 +60,7 @@ sim-calls SEED:
 sim-calls-nightly SEEDS="1000":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::no_seed -- --nocapture
     SIM_SEEDS=20 cargo test --workspace --lib simulation::standby
+    SIM_SEEDS=100 cargo test --workspace --lib simulation::residency
 
 # The simulation of the links between gateways from one seed, with its events
 sim-links SEED:
@@ -68,6 +69,10 @@ sim-links SEED:
 # Many seeds
 sim-links-nightly SEEDS="50":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::links -- --nocapture
+
+# The simulation of calls with a rule for data residency, from one seed
+sim-residency SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::residency -- --nocapture
 
 # The fixed faults of an active site, with one seed
 sim-standby SEED:

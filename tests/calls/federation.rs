@@ -96,6 +96,8 @@ pub(super) struct Federation {
     root: RootAuthority,
     registry: OnceLock<Arc<Registry>>,
     pub(super) catalogs: [watch::Sender<Arc<LocalCatalog>>; 3],
+    /// Further lines for the configuration of the gateway of `c0`, if they are set before it starts.
+    pub(super) caller_settings: OnceLock<String>,
     pools: [ComparisonPool; 3],
     running: Mutex<Running>,
 }
@@ -115,6 +117,7 @@ impl Federation {
             root,
             registry: OnceLock::new(),
             catalogs: Default::default(),
+            caller_settings: OnceLock::new(),
             pools: Default::default(),
             running: Mutex::default(),
         })
@@ -212,7 +215,9 @@ impl Federation {
     /// Starts the parts of a gateway in the order of `app.rs`. All clusters count as being called all the time.
     async fn gateway(self: Arc<Self>, host: Host, shutdown: CancellationToken) {
         let Introduction { cluster, gateway, locality, .. } = host.introduction();
-        let config = gateway::config(&cluster, host.ip(), &format!("locality: {locality}\ngateway: {gateway}"));
+        let settings = self.caller_settings.get().filter(|_| host.0 == 0).map_or("", String::as_str);
+        let config =
+            gateway::config(&cluster, host.ip(), &format!("locality: {locality}\ngateway: {gateway}\n{settings}"));
         let registry = self.registry.get().expect("founded");
         let clusters = registry.members().map(|(_, node)| node.cluster.clone()).collect();
         let others = GATEWAYS.into_iter().filter(|other| other.0 == host.0 && *other != host);

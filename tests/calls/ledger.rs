@@ -9,6 +9,7 @@ use isthmus_proxy::upstream::balance::attempts::ATTEMPTS_MAX;
 use super::applications::{ApplicationFault, port};
 use super::faults::FAULTS_UNTIL;
 use super::federation::{GATEWAYS, Host};
+use super::residency;
 use super::world::MACHINES;
 
 /// How long an instance may still get calls after losing a role such as primary: the duration of two timed-out health
@@ -165,6 +166,8 @@ pub(super) struct Ledger {
     /// The roles, each with the time from which it holds.
     pub(super) roles: Vec<(Duration, Roles)>,
     pub(super) peak_sockets_per_dial: usize,
+    /// Whether the callers' cluster has the rule for data residency.
+    pub(super) is_confined: bool,
 }
 
 impl Ledger {
@@ -181,6 +184,7 @@ impl Ledger {
             let is_late = call.executions.last().zip(next).is_some_and(|(last, next)| last.at > next.ended);
             let is_slow = !call.is_confirmed() || call.ended - call.began > SAFE_CALL_DURATION_MAX;
             let violations = [
+                (call.executions.iter().any(|one| self.is_excluded(call.kind, one.host)), "crossed the border"),
                 (method == "POST" && count > 1, "executed twice"),
                 (method != "GET" && call.is_confirmed() && is_late, "took effect after a later write was confirmed"),
                 (call.is_damaged, "an incomplete stream ended with a clean EOF"),
@@ -210,6 +214,11 @@ impl Ledger {
         Ok(())
     }
 
+    /// Whether data residency keeps this kind of call from `host`.
+    fn is_excluded(&self, kind: Kind, host: Host) -> bool {
+        self.is_confined && residency::covers(kind) && host.0 == residency::EXCLUDED
+    }
+
     fn was_allowed(&self, call: &Call, execution: &Execution) -> bool {
         let first =
             self.roles.iter().rposition(|(since, _)| *since + STALE_ROLE_DURATION_MAX <= call.began).unwrap_or(0);
@@ -237,12 +246,15 @@ impl Ledger {
         !had_no_instance && !had_no_path
     }
 
-    /// Whether `call` is required to succeed. After the recovery, every call is. Before it, a GET is if a gateway and
-    /// an instance are healthy, with the manual's exceptions: a call is retried only once, and waits for a hung
-    /// application.
+    /// Whether `call` is required to succeed. After the recovery, every call is, unless data residency excludes its
+    /// active site or primary. Before it, a GET is if a gateway and an allowed instance are healthy, with the manual's
+    /// exceptions: a call is retried only once, and waits for a hung application.
     fn must_succeed(&self, call: &Call) -> bool {
         if call.kind != Kind::Get {
-            return call.began > FAULTS_UNTIL + RECOVERY_TIME;
+            let primary = self.present_roles().primary.filter(|_| call.kind == Kind::ToPrimary);
+            let only_site = primary.or(call.kind.active_site().map(|cluster| Host(cluster, 0)));
+            let is_excluded = only_site.is_some_and(|site| self.is_excluded(call.kind, site));
+            return call.began > FAULTS_UNTIL + RECOVERY_TIME && !is_excluded;
         }
         let faults = || {
             self.faults.iter().filter(|fault| fault.during.start <= call.ended.min(call.began + SAFE_CALL_DURATION_MAX))
@@ -251,8 +263,8 @@ impl Ledger {
             |host: &Host| !faults().any(|fault| fault.host == *host && fault.during.end + RECOVERY_TIME > call.began);
         let has_gateway = |cluster| GATEWAYS.iter().any(|gateway| gateway.0 == cluster && is_intact(gateway));
         // The caller's own gateway must be healthy too, because it reports which clusters are reachable.
-        let has_way =
-            has_gateway(0) && self.roles[0].1.members.iter().any(|host| is_intact(host) && has_gateway(host.0));
+        let mut allowed = self.roles[0].1.members.iter().filter(|host| !self.is_excluded(call.kind, **host));
+        let has_way = has_gateway(0) && allowed.any(|host| is_intact(host) && has_gateway(host.0));
         let surprises = faults().filter(|fault| fault.during.start + FAULT_DETECTION_TIME > call.began).count()
             + call.application_faults.len();
         has_way

@@ -14,6 +14,7 @@ mod gateway;
 mod ledger;
 mod links;
 mod network;
+mod residency;
 mod sites;
 mod standby;
 mod world;

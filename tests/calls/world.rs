@@ -7,6 +7,7 @@
 //! | `orders`, `stock` | the machines of `c1` and `c2`; `c2` is the active site of `orders`, and the standby of `stock` |
 //! | `pay` | that of `c0`, which does not export it, and those of `c1`, which does |
 //! | `set` | headless: the two machines of `c1`, which swap their host names |
+//! | `kv-next` | only in [confined](super::residency) runs: as `kv`, whose route sends it half of the requests |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use super::applications::port;
 use super::federation::{Federation, Host, Program, Running};
 use super::ledger::{Ledger, Roles};
 use super::network::Network;
+use super::residency;
 
 pub(super) const MACHINES: [Host; 4] = [Host(0, 21), Host(1, 21), Host(1, 22), Host(2, 21)];
 /// The hosts of the clients. The reader has its own sidecar, so that sidecar's retries all belong to the reader's
@@ -42,13 +44,26 @@ pub(super) struct World {
 impl World {
     /// Starts all processes, and waits until they know each other.
     pub(super) async fn start(network: Network) -> Arc<Self> {
+        Self::start_with(network, Ledger::default()).await
+    }
+
+    /// Like [`start`](Self::start), with the rule for data residency.
+    pub(super) async fn start_confined(network: Network) -> Arc<Self> {
+        Self::start_with(network, Ledger { is_confined: true, ..Ledger::default() }).await
+    }
+
+    async fn start_with(network: Network, ledger: Ledger) -> Arc<Self> {
+        let is_confined = ledger.is_confined;
         let meshed = MACHINES.into_iter().filter(|_| network.random_below(3) > 0).collect();
         let federation = Federation::new(network.clone());
-        let world = Arc::new(Self { network, meshed, began: Instant::now(), federation, ledger: Mutex::default() });
+        let world = Arc::new(Self { network, meshed, began: Instant::now(), federation, ledger: Mutex::new(ledger) });
         let members = MACHINES[usize::from(world.network.random_below(4) > 0)..].to_vec();
         world.set_roles(Roles { members, primary: Some(MACHINES[1]), first_of_set: MACHINES[1] });
         MACHINES.into_iter().for_each(|host| world.launch(Program::Application, host));
-        world.federation.start([]);
+        if is_confined {
+            world.federation.caller_settings.get_or_init(|| residency::RULE.to_owned());
+        }
+        world.federation.start(is_confined.then(residency::bind_region));
         world.meshed.iter().chain(&[WRITERS, READER]).for_each(|host| world.launch(Program::Sidecar, *host));
         sleep(Duration::from_secs(2)).await;
         world
@@ -93,6 +108,10 @@ impl World {
             json!({"health": health, "tunnels": {"http_only": [], "is_forward_proxy": false, "closes_connections": true}})
         };
         add("shop/kv", &[port::KV, port::FILES], &roles.members, json!({}));
+        let is_confined = self.ledger().is_confined;
+        if is_confined {
+            add("shop/kv-next", &[port::KV], &roles.members, json!({}));
+        }
         if cluster > 0 {
             add("shop/db", &[port::DB, port::ROLE], &MACHINES, by_role("/primary"));
             add("shop/db-read", &[port::DB_READ, port::ROLE], &MACHINES, by_role("/replica"));
@@ -108,6 +127,7 @@ impl World {
             let hostnames: BTreeMap<_, _> = MACHINES[1..3].iter().map(name).collect();
             add("shop/set", &[port::SET], &MACHINES, json!({"settings": {"headless": true}, "hostnames": hostnames}));
         }
+        catalog.routes.extend(is_confined.then(residency::route));
         catalog
     }
 
