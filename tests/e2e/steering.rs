@@ -5,6 +5,7 @@ mod events;
 mod external;
 mod promotion;
 mod rehearsal;
+mod residency;
 
 use std::fs;
 use std::net::SocketAddr;
