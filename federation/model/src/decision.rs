@@ -3,7 +3,7 @@
 //! | decision | modules |
 //! | --- | --- |
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
-//! | the admission of an incoming request | [`membership`], [`quota`] |
+//! | the admission of an incoming request | [`membership`], [`quota`], [`overload`] |
 //! | the roles of gateways | [`voters`], [`export_writer`] |
 //! | the peers that a gateway watches, and the paths to them | [`watches`], [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
@@ -15,6 +15,7 @@ pub mod drain;
 pub mod export_writer;
 pub mod failback;
 pub mod membership;
+pub mod overload;
 pub mod paths;
 pub mod plan;
 pub mod quota;
