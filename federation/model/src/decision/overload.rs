@@ -472,3 +472,6 @@ impl Limiter {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,249 @@
+//! Scenarios at one instance, in which a refused call has nowhere else to go. The simulation of calls has those with
+//! whole clusters.
+
+mod instance;
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+
+use instance::{Load, Results, Scenario};
+
+use super::{Admission, Arrival, ClientKey, Criticality, Ending, Limiter};
+
+const ALWAYS: Range<f64> = 0.0..f64::MAX;
+const FAULT_AT: f64 = 30.0;
+const AFTER_FAULT: Range<f64> = FAULT_AT..f64::MAX;
+const MANY_WORKERS: usize = 10_000;
+/// The calls a second that one worker answers, with the usual service time.
+const WORKER_RATE: f64 = 4.78;
+
+fn load(client: u64, rate: f64) -> Load {
+    Load {
+        rate,
+        during: ALWAYS,
+        patience_secs: 2.0,
+        tries: 1,
+        arrival: Arrival { client: ClientKey(client), body_len: Some(0), ..Arrival::default() },
+        median_secs: |_| 0.2,
+        sigma: 0.3,
+        needs_worker: true,
+    }
+}
+
+fn with_arrival(mut load: Load, change: impl Fn(&mut Arrival)) -> Load {
+    change(&mut load.arrival);
+    load
+}
+
+fn scenario(workers: usize, loads: impl Into<Vec<Load>>) -> Scenario {
+    Scenario { workers, loads: loads.into(), time_scale: 1.0, measured: FAULT_AT + 25.0..FAULT_AT + 85.0 }
+}
+
+/// The instance runs at two thirds of its capacity, and then gets as many calls again by failover.
+fn survivor(workers: usize) -> Scenario {
+    let rate = 2.0 / 3.0 * WORKER_RATE * workers as f64;
+    let failover = with_arrival(load(2, rate), |arrival| arrival.criticality = Criticality::Failover);
+    scenario(workers, [load(1, rate), Load { during: AFTER_FAULT, ..failover }])
+}
+
+fn for_all_loads(mut scenario: Scenario, change: impl Fn(&mut Load)) -> Scenario {
+    scenario.loads.iter_mut().for_each(change);
+    scenario
+}
+
+fn with_load(mut scenario: Scenario, load: Load) -> Scenario {
+    scenario.loads.push(load);
+    scenario
+}
+
+fn long_polls(rate: f64) -> Load {
+    let polls = Load { median_secs: |_| 8.0, sigma: 1.0, needs_worker: false, ..load(1, rate) };
+    with_arrival(polls, |arrival| arrival.kind = 1)
+}
+
+/// Checks each seed's results with a limiter, and without one.
+fn check(scenario: &Scenario, holds: impl Fn(&Results, &Results) -> bool) {
+    let seeds = std::env::var("SIM_SEEDS").map_or(2, |seeds| seeds.parse().expect("a number"));
+    let mut failures = Vec::new();
+    for seed in 0..seeds {
+        let with = scenario.run(Some(Limiter::default()), seed);
+        let without = scenario.run(None, seed);
+        println!("seed {seed}: {with:.1?}, without {:.1?}", without.good);
+        if !holds(&with, &without) {
+            failures.push(seed);
+        }
+    }
+    assert!(failures.is_empty(), "{} of {seeds} seeds fail: {failures:?}", failures.len());
+}
+
+fn survives(with: &Results, without: &Results) -> bool {
+    without.all_good < 30.0 && with.all_good >= 62.0 && with.good[0] >= 90.0
+}
+
+fn loses_nothing(with: &Results, without: &Results) -> bool {
+    with.good.iter().zip(&without.good).all(|(with, without)| *with >= without - 1.0)
+}
+
+/// A few seeds look like a queue, and lose the answers of some seconds to a trial.
+fn loses_one_trial_at_most(with: &Results, without: &Results) -> bool {
+    with.all_good >= without.all_good - 6.0
+}
+
+fn from_start(scenario: Scenario) -> Scenario {
+    Scenario { measured: 0.0..FAULT_AT + 60.0, ..scenario }
+}
+
+macro_rules! scenarios {
+    ($($name:ident: $scenario:expr => $holds:expr;)*) => {$(
+        #[test]
+        fn $name() {
+            check(&$scenario, $holds);
+        }
+    )*};
+}
+
+// An overloaded instance goes on answering, and its regular callers come first.
+scenarios! {
+    two_workers: survivor(2) => survives;
+    one_worker: survivor(1) => |with, _| with.all_good >= 60.0 && with.good[0] >= 80.0;
+    fifty_workers: survivor(50) => survives;
+    fast_service: Scenario { time_scale: 0.025, ..survivor(2) } => survives;
+    slow_service: Scenario { time_scale: 25.0, ..survivor(2) } => survives;
+    tight_timeouts: for_all_loads(survivor(16), |load| load.patience_secs = 0.6) => |with, _| with.all_good >= 58.0 && with.good[0] >= 90.0;
+    very_tight_timeouts: for_all_loads(survivor(50), |load| load.patience_secs = 0.45) => |with, _| with.all_good >= 55.0;
+    long_tail: for_all_loads(survivor(8), |load| { load.median_secs = |_| 0.127; load.sigma = 1.0 })
+        => |with, _| with.all_good >= 62.0 && with.good[0] >= 85.0;
+    constant_service_time: for_all_loads(survivor(2), |load| load.sigma = 0.0) => survives;
+    callers_that_must_wait: for_all_loads(survivor(2), |load| load.arrival.must_wait = true)
+        => |with, without| survives(with, without) && with.refused == [0, 0];
+    beside_long_polls: with_load(survivor(2), long_polls(5.0))
+        => |with, without| with.good[0] >= 90.0 && with.good[1] >= 35.0 && with.good[2] >= without.good[2];
+    beside_a_hasty_client: with_load(survivor(4), Load { patience_secs: 0.05, ..load(3, 1.0) }) => |with, _| with.good[0] >= 90.0;
+    beside_a_patient_client: with_load(survivor(4), Load { patience_secs: 60.0, ..load(3, 2.0) })
+        => |with, _| with.good[0] >= 90.0 && with.good[2] >= 99.0;
+    beside_patient_calls_of_the_same_client: with_load(survivor(4), Load { patience_secs: 60.0, ..load(1, 2.0) })
+        => |with, _| with.good[0] >= 85.0 && with.good[2] >= 95.0;
+    mirrors_are_refused_first: with_load(survivor(4), with_arrival(Load { during: AFTER_FAULT, ..load(3, 10.0) }, |arrival| arrival.criticality = Criticality::Mirror))
+        => |with, _| with.good[0] >= 90.0 && with.good[1] >= 30.0 && with.good[2] < 15.0;
+    one_client_alone: scenario(2, [load(1, 6.4), Load { during: AFTER_FAULT, ..load(1, 6.4) }]) => |with, _| with.all_good >= 64.0;
+    tenfold_load: Scenario { measured: 75.0..100.0, ..scenario(4, [load(1, 12.0), Load { during: AFTER_FAULT, ..load(2, 180.0) }]) }
+        => |with, _| with.all_good >= 8.5;
+    slight_overload: Scenario { measured: 100.0..400.0, ..scenario(2, [load(1, 10.0)]) } => |with, _| with.all_good >= 80.0;
+    new_instance: Scenario { measured: 20.0..80.0, ..scenario(2, [load(1, 6.4), load(2, 6.4)]) } => |with, _| with.all_good >= 64.0;
+    workers_become_slower: scenario(8, [Load { median_secs: |at| if at < FAULT_AT { 0.05 } else { 0.4 }, ..load(1, 40.0) }])
+        => |with, _| with.all_good >= 38.0;
+}
+
+fn spike() -> Scenario {
+    let usual = Load { tries: 3, ..load(1, 6.4) };
+    let more = Load { during: FAULT_AT..FAULT_AT + 10.0, rate: 12.8, ..usual.clone() };
+    Scenario { measured: FAULT_AT + 30.0..FAULT_AT + 60.0, ..scenario(2, [usual, more]) }
+}
+
+// The limit ends with the overload.
+scenarios! {
+    spike_with_retries: spike() => |with, without| without.good[0] < 5.0 && with.good[0] >= 99.0 && with.limited_until < FAULT_AT + 35.0;
+    pause_with_retries: Scenario {
+        measured: FAULT_AT + 30.0..FAULT_AT + 60.0,
+        ..scenario(2, [Load { tries: 3, ..load(1, 6.4) }, Load { during: FAULT_AT..FAULT_AT + 0.1, median_secs: |_| 0.3, sigma: 0.0, ..load(1, 400.0) }])
+    } => |with, _| with.good[0] >= 95.0;
+    overload_ends_and_a_dependency_slows: Scenario {
+        measured: 85.0..110.0,
+        ..scenario(40, [
+            Load { median_secs: |at| if at < 60.0 { 0.2 } else { 1.0 }, ..load(1, 20.0) },
+            Load { during: FAULT_AT..60.0, ..load(2, 230.0) },
+        ])
+    } => |with, _| with.good[0] >= 95.0;
+    failover_ends: Scenario { loads: vec![load(1, 12.8), Load { during: FAULT_AT..60.0, ..load(2, 12.8) }], measured: 70.0..100.0, ..survivor(4) }
+        => |with, _| (60.0..80.0).contains(&with.limited_until);
+    callers_become_patient: Scenario {
+        measured: 70.0..90.0,
+        ..scenario(4, [Load { during: 0.0..60.0, ..load(1, 26.0) }, Load { during: 60.0..90.0, patience_secs: 60.0, ..load(1, 26.0) }])
+    } => |with, _| with.good[1] == 100.0 && with.limited_until < 90.0;
+}
+
+fn slow_dependency(median_secs: fn(f64) -> f64) -> Scenario {
+    from_start(scenario(MANY_WORKERS, [Load { median_secs, ..load(1, 20.0) }]))
+}
+
+fn patient_burst(client: u64) -> Load {
+    Load { during: FAULT_AT..FAULT_AT + 5.0, patience_secs: 30.0, ..load(client, 40.0) }
+}
+
+// A limit does not act where it cannot help.
+scenarios! {
+    healthy_long_tail: from_start(scenario(MANY_WORKERS, [Load { sigma: 1.5, ..load(1, 20.0) }])) => |with, _| with.limited_until == 0.0;
+    healthy_at_two_thirds: from_start(scenario(2, [load(1, 6.4)])) => |with, _| with.limited_until == 0.0;
+    burst_of_patient_callers: from_start(scenario(2, [Load { patience_secs: 30.0, ..load(1, 3.0) }, patient_burst(1)])) => |with, _| with.limited_until == 0.0;
+    only_long_polls: from_start(scenario(2, [long_polls(20.0)])) => |with, _| with.limited_until == 0.0;
+    mostly_long_polls: from_start(scenario(2, [load(1, 2.0), long_polls(50.0)])) => |with, _| with.limited_until == 0.0;
+    dependency_slows_a_little: slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 1.6 }) => loses_nothing;
+    dependency_slows_a_lot: slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 2.4 }) => loses_nothing;
+    dependency_slows_to_a_trickle: slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 3.0 }) => loses_one_trial_at_most;
+    dependency_stays_a_little_slow: Scenario { measured: 0.0..600.0, ..slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 1.5 }) }
+        => |with, _| with.limited_until == 0.0;
+    dependency_slows_gradually: slow_dependency(|at| (0.1 + 0.2 * (at - FAULT_AT)).clamp(0.1, 2.3)) => loses_one_trial_at_most;
+    dependency_hangs_and_recovers: slow_dependency(|at| if (FAULT_AT..60.0).contains(&at) { 100.0 } else { 0.1 }) => loses_nothing;
+    slow_dependency_hangs_and_recovers: slow_dependency(|at| if (FAULT_AT..60.0).contains(&at) { 100.0 } else { 0.9 }) => loses_one_trial_at_most;
+    one_path_hangs: from_start(scenario(MANY_WORKERS, [
+        load(1, 2.0),
+        with_arrival(Load { median_secs: |at| if at < FAULT_AT { 0.2 } else { 100.0 }, ..load(1, 40.0) }, |arrival| arrival.kind = 1),
+    ])) => loses_nothing;
+    hasty_client: from_start(scenario(MANY_WORKERS, [load(1, 5.0), Load { during: AFTER_FAULT, patience_secs: 0.15, ..load(1, 50.0) }])) => loses_nothing;
+    impatient_client_in_a_burst: from_start(scenario(2, [patient_burst(1), Load { patience_secs: 0.6, ..load(2, 4.0) }]))
+        => |with, _| with.good[0] == 100.0 && with.refused[0] == 0;
+    impatient_client_floods: from_start(scenario(4, [
+        Load { patience_secs: 30.0, ..load(1, 4.0) },
+        Load { during: FAULT_AT..FAULT_AT + 10.0, patience_secs: 0.6, ..load(2, 50.0) },
+    ])) => |with, _| with.good[0] == 100.0 && with.refused[0] == 0;
+    impatient_calls_of_the_same_client: from_start(scenario(4, [
+        Load { patience_secs: 30.0, ..load(1, 4.0) },
+        Load { during: FAULT_AT..FAULT_AT + 10.0, patience_secs: 0.6, ..load(1, 50.0) },
+    ])) => |with, without| with.good[0] >= without.good[0] - 3.0;
+}
+
+fn fixed(requests_max: u32) -> Limiter {
+    Limiter::fixed(NonZeroU32::new(requests_max).expect("not 0"))
+}
+
+#[test]
+fn fixed_limit_protects_from_the_first_call() {
+    let results = Scenario { measured: FAULT_AT..FAULT_AT + 60.0, ..survivor(2) }.run(Some(fixed(3)), 0);
+    assert!(results.all_good >= 68.0 && results.good[0] >= 95.0, "{results:.1?}");
+}
+
+#[test]
+fn abandoned_request_keeps_its_slot_for_the_usual_latency() {
+    let mut limiter = fixed(1);
+    for (began_at, ending, ended_at) in [(0.0, Ending::Answered, 0.5), (1.0, Ending::Abandoned, 1.1)] {
+        let Admission::Admitted(ticket) = limiter.arrive(Arrival::default(), began_at) else { panic!("a free slot") };
+        limiter.finish(&ticket, ending, ended_at);
+    }
+
+    assert!(matches!(limiter.arrive(Arrival::default(), 1.2), Admission::Queued(_)));
+    assert!(limiter.next_verdict(1.4).is_none());
+    assert!(matches!(limiter.next_verdict(1.5), Some((_, Some(_)))));
+}
+
+#[test]
+fn fixed_limit_refuses_nothing_while_no_request_ends() {
+    let mut limiter = fixed(1);
+    let upload = Arrival { body_len: Some(1 << 20), ..Arrival::default() };
+    assert!(matches!(limiter.arrive(upload, 0.0), Admission::Admitted(_)));
+
+    for _ in 0..2 {
+        assert!(matches!(limiter.arrive(upload, 3.5), Admission::Queued(_)));
+    }
+    assert!(limiter.next_verdict(60.0).is_none());
+    assert!(matches!(limiter.arrive(upload, 60.0), Admission::Admitted(_)), "the queue is full");
+}
+
+#[test]
+fn queue_is_bounded_by_requests_and_by_their_bytes() {
+    for (body_len, expected) in [(0, 4_096), (64 << 10, 32), (1 << 30, 2)] {
+        let mut limiter = fixed(1);
+        let arrival = Arrival { must_wait: true, body_len: Some(body_len), ..Arrival::default() };
+        let queued = (0..5_000).filter(|_| matches!(limiter.arrive(arrival, 0.0), Admission::Queued(_)));
+        assert_eq!(queued.count(), expected);
+    }
+}
