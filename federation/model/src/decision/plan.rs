@@ -7,6 +7,7 @@
 
 mod diagnosis;
 mod lookup;
+mod regular;
 mod remote;
 mod rendezvous;
 pub mod standby;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 pub use diagnosis::{cluster_shares, deciding_rule, why_no_instance};
 pub use lookup::{Lookup, LookupKey};
+pub use regular::regular_parts;
 pub use rendezvous::AffinityTable;
 
 use crate::decision::affinity::score;

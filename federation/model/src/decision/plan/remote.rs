@@ -31,14 +31,7 @@ pub(super) fn remote_candidates(
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<PlanCandidate> {
     let cluster = &backend.cluster;
-    let proximity = match cluster.proximity {
-        Proximity::OtherRegion
-            if service.traffic_policy(port).next_region.as_ref() == Some(&cluster.locality.region) =>
-        {
-            Proximity::NextRegion
-        }
-        proximity => proximity,
-    };
+    let proximity = proximity(service, port, cluster);
     let shared = Arc::new(backend.clone());
     let candidate =
         |(node, gateway): (&NodeId, &GatewayEndpoint), selection: &Selection, of: Capacity, parts: usize| {
@@ -82,6 +75,12 @@ pub(super) fn remote_candidates(
         all.extend(gateways.iter().map(|gateway| candidate(*gateway, &selection, rest, gateways.len())));
     }
     all
+}
+
+/// Returns a cluster's proximity, which is nearer if the port's policy names its region as the next one.
+pub(super) fn proximity(service: &Service, port: u16, cluster: &RemoteCluster) -> Proximity {
+    let is_next = service.traffic_policy(port).next_region.as_ref() == Some(&cluster.locality.region);
+    if cluster.proximity == Proximity::OtherRegion && is_next { Proximity::NextRegion } else { cluster.proximity }
 }
 
 /// Returns the gateways that pass the filter, one per address. Gateways behind one load balancer are one destination,
