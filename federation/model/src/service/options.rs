@@ -24,6 +24,8 @@ pub struct ServiceOptions {
     pub preference: Preference,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub has_brownout_failover: bool,
+    /// Whether some caller may have a standby for the service, also among exports that the local cluster may not call.
+    pub may_have_standby: bool,
 }
 
 impl Default for ServiceOptions {
@@ -33,6 +35,7 @@ impl Default for ServiceOptions {
             has_session_affinity: false,
             preference: Preference::None,
             has_brownout_failover: true,
+            may_have_standby: false,
         }
     }
 }
@@ -54,6 +57,7 @@ impl ServiceOptions {
             has_session_affinity: effective_settings.is_some_and(|settings| settings.affinity_secs.is_some()),
             preference: local_settings.map(ServiceSettings::preference).unwrap_or_default(),
             has_brownout_failover: !all_settings.any(ServiceSettings::disables_brownout_failover),
+            ..Self::default()
         }
     }
 }

@@ -221,7 +221,7 @@ impl ViewSources {
             Some(offers) => merge_ports(offers, &own_ports),
             None => own_ports,
         };
-        let options = self.service_options(local, offers);
+        let options = self.service_options(name, local, offers);
         let fails_over = options.local.fails_over;
         let is_exported = offers.is_some() || local.is_some_and(|local| local.exported);
         let service = Service {
@@ -252,7 +252,12 @@ impl ViewSources {
     }
 
     /// Returns a service's options, restricted by the settings of the local cluster.
-    fn service_options(&self, local: Option<&LocalService>, offers: Option<&ExportsByCluster>) -> ServiceOptions {
+    fn service_options(
+        &self,
+        name: &ServiceName,
+        local: Option<&LocalService>,
+        offers: Option<&ExportsByCluster>,
+    ) -> ServiceOptions {
         let oldest_export =
             offers.and_then(ExportsByCluster::oldest).and_then(|offer| offer.export.settings.as_deref());
         let all_exports =
@@ -260,6 +265,9 @@ impl ViewSources {
 
         let mut options = ServiceOptions::resolve(local, oldest_export, all_exports);
         options.has_brownout_failover &= self.has_brownout_failover;
+        options.may_have_standby = self.registry.exports().get(name).is_some_and(|exports| {
+            exports.len() > 1 && exports.values().any(|offer| offer.export.traffic_claim().is_some())
+        });
         if !self.has_overload_protection && options.local.concurrency_limit.is_adaptive() {
             options.local.concurrency_limit = ConcurrencyLimit::Off;
         }

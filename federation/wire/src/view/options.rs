@@ -12,7 +12,7 @@ use crate::field;
 
 /// Returns a message in which only the options are set.
 pub(super) fn encode(options: &ServiceOptions) -> control::Service {
-    let ServiceOptions { local, has_session_affinity, preference, has_brownout_failover } = options;
+    let ServiceOptions { local, has_session_affinity, preference, has_brownout_failover, may_have_standby } = options;
     let LocalOptions { fails_over, tunnels, concurrency_limit } = local;
     let TunnelRules { http_only, is_forward_proxy, closes_connections } =
         tunnels.as_deref().cloned().unwrap_or_default();
@@ -26,6 +26,7 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
         has_session_affinity: *has_session_affinity,
         preference: encode_preference(*preference).into(),
         has_brownout_failover: *has_brownout_failover,
+        may_have_standby: *may_have_standby,
         ..control::Service::default()
     }
 }
@@ -40,6 +41,7 @@ pub(super) fn decode(record: &control::Service) -> Result<ServiceOptions, WireEr
         has_session_affinity: record.has_session_affinity,
         preference: decode_preference(record.preference),
         has_brownout_failover: record.has_brownout_failover,
+        may_have_standby: record.may_have_standby,
     })
 }
 
@@ -109,6 +111,7 @@ mod tests {
         |options| options.has_session_affinity = true,
         |options| options.preference = Preference::Node,
         |options| options.has_brownout_failover = false,
+        |options| options.may_have_standby = true,
     ];
 
     fn tunnel_rules(options: &mut ServiceOptions) -> &mut TunnelRules {
@@ -171,6 +174,7 @@ mod tests {
             has_session_affinity: true,
             preference: Preference::Node,
             has_brownout_failover: false,
+            may_have_standby: true,
         };
         assert_eq!(changed, expected);
     }
