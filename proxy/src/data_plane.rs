@@ -30,6 +30,7 @@ use crate::observe::telemetry::TelemetrySinks;
 use crate::plugins::Plugins;
 use crate::rate_limit::RateLimiter;
 use crate::rate_limit::federated::FederatedLimits;
+use crate::upstream::admission::Limiters;
 use crate::upstream::balance::Balancer;
 use crate::upstream::external::ExternalServices;
 use crate::upstream::istio::{IstioPools, IstioServer};
@@ -84,6 +85,7 @@ struct DataPlaneState {
     metrics: Arc<Metrics>,
     clients: ClientLimits,
     balancer: Balancer,
+    limiters: Limiters,
     observer: Observer,
     /// The number of requests handled on the caller's side.
     calls: AtomicU64,
@@ -177,6 +179,7 @@ impl DataPlane {
         let comparisons = agent.as_ref().map(|agent| agent.comparisons.clone()).unwrap_or_default();
         let own_address = agent.as_ref().map(|agent| agent.workload_address);
         let balancer = Balancer::new(metrics.clone(), place, own_address, comparisons);
+        let limiters = Limiters::new(metrics.overloads.clone());
         let applications = application::ApplicationPool::default();
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
         let calls = AtomicU64::new(0);
@@ -189,6 +192,7 @@ impl DataPlane {
             metrics,
             clients: clients.unwrap_or(ClientLimits::DEFAULT),
             balancer,
+            limiters,
             observer,
             calls,
             is_shutdown_announced: AtomicBool::new(false),
@@ -290,6 +294,11 @@ impl DataPlane {
 
     pub(crate) fn balancer(&self) -> &Balancer {
         &self.0.balancer
+    }
+
+    /// The overload protection of the instances that this data plane calls directly.
+    pub(crate) fn limiters(&self) -> &Limiters {
+        &self.0.limiters
     }
 
     /// The cluster comparisons that have results to report to the gateway.

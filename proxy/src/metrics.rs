@@ -20,6 +20,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::observe::overloads::Overloads;
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
 use crate::observe::skip_notices::SkipNotices;
 use crate::observe::telemetry::TelemetrySinks;
@@ -229,6 +230,8 @@ pub struct Metrics {
     pub plugins: Plugins,
     /// The clusters that calls skip, for the gateway.
     pub skip_notices: Arc<SkipNotices>,
+    /// The instances for which requests are shed.
+    pub overloads: Arc<Overloads>,
     /// Requests and connections for each pair of workloads.
     pub(crate) pairs: Arc<Pairs>,
 }
@@ -273,6 +276,7 @@ impl Metrics {
             telemetry,
             plugins: Plugins::default(),
             skip_notices: Arc::default(),
+            overloads: Arc::default(),
             pairs,
         };
         let registry = registry.sub_registry_with_prefix("isthmus");
@@ -303,6 +307,7 @@ impl Metrics {
         registry.register("spans_dropped", "Spans that the collector did not take", spans_dropped);
         let help = "Lookups of pairs of workloads that found the table full";
         registry.register("pairs_unlisted", help, metrics.pairs.unlisted.clone());
+        metrics.overloads.register(registry);
         metrics.begin();
         metrics
     }

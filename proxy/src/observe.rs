@@ -7,6 +7,7 @@
 mod access_log;
 pub mod examples;
 pub(crate) mod flow;
+pub mod overloads;
 pub(crate) mod pairs;
 pub mod peer;
 pub mod skip_notices;

@@ -209,8 +209,15 @@ async fn serve_inbound(
     if record.is_dry_run {
         return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
-    let LocalEndpoints { addresses, protocol, tls, pooling, istio, permitted } = endpoints;
-    let servers = ForwardTarget { addresses: &addresses, protocol, tls: tls.as_ref(), pooling, istio: Some(&istio) };
+    let LocalEndpoints { addresses, protocol, tls, pooling, istio, service, permitted } = endpoints;
+    let servers = ForwardTarget {
+        addresses: &addresses,
+        protocol,
+        tls: tls.as_ref(),
+        pooling,
+        istio: Some(&istio),
+        service: service.as_deref(),
+    };
     if exchange.is_connect {
         let istio = |address| servers.istio_pool(&connection.plane, address);
         let tcp = TcpSettings { keepalive: pooling.keepalive, idle_timeout: None };

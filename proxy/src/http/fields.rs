@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, uri};
+use isthmus_model::decision::overload::Criticality;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::http::Scheme;
 use smallvec::SmallVec;
@@ -30,6 +31,8 @@ const CONNECTION_SCOPE: HeaderName = HeaderName::from_static("x-isthmus-connecti
 const ATTEMPTS: HeaderName = HeaderName::from_static("x-isthmus-attempts");
 const SCHEME: HeaderName = HeaderName::from_static("x-isthmus-scheme");
 const CONTENT: HeaderName = HeaderName::from_static("x-isthmus-content");
+const CRITICALITY: HeaderName = HeaderName::from_static("x-isthmus-criticality");
+const REFUSED: HeaderName = HeaderName::from_static("x-isthmus-refused");
 const TLS: HeaderValue = HeaderValue::from_static("tls");
 const INSPECTED: HeaderValue = HeaderValue::from_static("inspected");
 const PRIVATE: HeaderValue = HeaderValue::from_static("private");
@@ -107,6 +110,15 @@ pub fn take_delivery_status(headers: &mut HeaderMap) -> Option<(DeliveryStatus, 
     Some((outcome, reason.unwrap_or_else(|| "no reason given".to_owned())))
 }
 
+/// A request's standing at an overloaded instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestRank {
+    /// The order in which it is served.
+    pub criticality: Criticality,
+    /// Whether another instance has refused it.
+    pub was_refused: bool,
+}
+
 /// Request metadata that one data plane sends to the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerFields {
@@ -128,6 +140,8 @@ pub struct PeerFields {
     pub is_private: bool,
     /// Whether the caller's route counts the attempts, so that the application must get this one only once.
     pub is_counted: bool,
+    /// The request's rank. It is left out where the called side would assume the same.
+    pub rank: Option<RequestRank>,
     /// The client on whose behalf a gateway calls.
     pub client: Option<IpAddr>,
     /// Set if a gateway got the request at its ingress: the Gateway objects of its route, separated by commas.
@@ -174,6 +188,12 @@ impl PeerFields {
         if self.is_counted {
             headers.insert(ATTEMPTS, HeaderValue::from_static("counted"));
         }
+        if let Some(RequestRank { criticality, was_refused }) = self.rank {
+            headers.insert(CRITICALITY, HeaderValue::from_static(criticality.name()));
+            if was_refused {
+                headers.insert(REFUSED, HeaderValue::from_static("true"));
+            }
+        }
         if let Some(client) = self.client.and_then(|client| HeaderValue::try_from(client.to_string()).ok()) {
             headers.insert(CLIENT_ADDRESS, client);
         }
@@ -211,6 +231,13 @@ impl PeerFields {
         let client =
             client.map(|client| client.to_str().ok().and_then(|text| text.parse().ok()).ok_or(BadRequest::Malformed));
         let content = take(&CONTENT)?;
+        let rank = match take(&CRITICALITY)? {
+            Some(name) => {
+                let known = Criticality::ALL.into_iter().find(|criticality| name == criticality.name());
+                Some(RequestRank { criticality: known.unwrap_or_default(), was_refused: take(&REFUSED)?.is_some() })
+            }
+            None => None,
+        };
         Ok(Self {
             authority,
             method: method.map_err(|_| BadRequest::Malformed)?,
@@ -223,6 +250,7 @@ impl PeerFields {
             is_http2: take(&VERSION)?.map(|version| version == "2"),
             is_private: take(&CONNECTION_SCOPE)?.is_some_and(|scope| scope == PRIVATE),
             is_counted: take(&ATTEMPTS)?.is_some(),
+            rank,
             client: client.transpose()?,
             ingress: take(&INGRESS)?,
             certificate: take(&CERTIFICATE)?,
@@ -479,6 +507,7 @@ mod tests {
             is_http2: Some(true),
             is_private: true,
             is_counted: true,
+            rank: Some(RequestRank { criticality: Criticality::Failover, was_refused: true }),
             client: Some([10, 0, 0, 1].into()),
             ingress: Some(HeaderValue::from_static("shop/public")),
             certificate: Some(HeaderValue::from_static("Hash=00")),

@@ -49,6 +49,8 @@ pub(super) struct LocalEndpoints {
     pub(super) pooling: PoolSettings,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: BTreeMap<SocketAddr, IstioServer>,
+    /// The service whose settings protect the instances from overload, if the port belongs to one.
+    pub(super) service: Option<Arc<Service>>,
     /// The policies' remaining requirements: the normalized path, external checks and auditing.
     pub(super) permitted: Permitted,
 }
@@ -220,7 +222,15 @@ impl AuthzCall<'_> {
         let tls = at_gateway.and_then(|service| service.traffic_policy(port).tls.clone());
         let pooling = called.map(|service| PoolSettings::from_policy(service.traffic_policy(port))).unwrap_or_default();
         let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
-        Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, pooling, istio, permitted })
+        Ok(LocalEndpoints {
+            addresses,
+            protocol: known.protocol,
+            tls,
+            pooling,
+            istio,
+            service: called.cloned(),
+            permitted,
+        })
     }
 
     /// Authorizes a call of a service that the workload has just left: by `last`, the last view that had it there, and

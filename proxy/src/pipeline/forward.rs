@@ -1,6 +1,7 @@
 //! Forwards a request: outbound to an upstream of the service, or inbound to the application. [`Attempts`] decides
 //! whether another attempt follows.
 
+mod admit;
 mod attempt;
 mod mirror;
 mod outgoing;
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use admit::ProtectedCall;
 use attempt::{Attempt, AttemptState};
 pub(super) use attempt::{AttemptError, check_delivery};
 use http::{Response, StatusCode};
@@ -49,6 +51,9 @@ use crate::upstream::balance::circuit_breaker::ResourceKind;
 use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
+
+/// The most overloaded instances that a gateway asks to take one request. The others are probably as full.
+const INSTANCES_ASKED_MAX: usize = 3;
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -199,6 +204,9 @@ pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: O
         Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_delivered() => {
             Error::no_response(format!("{name} did not answer: {reason}"))
         }
+        Some(AttemptFailure { delivery: Delivery::Busy, reason, .. }) => {
+            Error::busy(format!("{name} has no capacity: {reason}"))
+        }
         Some(AttemptFailure { delivery, reason, .. }) => {
             let rule = service.confinement.as_ref().map(|confinement| format!("; {confinement}")).unwrap_or_default();
             let error = Error::unavailable(format!("{name} cannot be reached: {}{rule}", plane.failure_reason(reason)));
@@ -223,12 +231,14 @@ pub(super) struct ForwardTarget<'a> {
     pub(super) pooling: PoolSettings,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: Option<&'a BTreeMap<SocketAddr, IstioServer>>,
+    /// The service whose instances they are, if any. Those are protected from overload.
+    pub(super) service: Option<&'a Service>,
 }
 
 impl<'a> ForwardTarget<'a> {
     /// Servers that are called in plaintext.
     pub(super) fn in_plaintext(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
-        Self { addresses, protocol, tls: None, pooling: PoolSettings::default(), istio: None }
+        Self { addresses, protocol, tls: None, pooling: PoolSettings::default(), istio: None, service: None }
     }
 
     /// Returns the connections to `address`, if it has a sidecar of Istio.
@@ -244,7 +254,8 @@ pub(super) async fn to_application(
     exchange: &mut Exchange,
     host: &(dyn Fn() -> String + Sync),
 ) -> Result<Response<Body>, Error> {
-    let ForwardTarget { addresses, protocol, tls, pooling, .. } = *servers;
+    let ForwardTarget { addresses, protocol, tls, pooling, service, .. } = *servers;
+    let protected = service.map(|service| ProtectedCall::inbound(service, connection, exchange));
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, protocol, host);
     let over_tls = outgoing.tls_pool(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.application_pool());
@@ -263,15 +274,32 @@ pub(super) async fn to_application(
         ConnectionScope::Session(_, InboundTarget::Workload(_)) | ConnectionScope::Application(_)
     );
     let mut last = Error::unavailable("no instance");
+    let mut refusal = None;
+    let mut refusals = 0;
     for address in first.into_iter().chain(addresses.iter().filter(|address| !is_last_used(address))) {
         let istio = servers.istio_pool(&connection.plane, *address);
         let applications = istio.as_ref().unwrap_or(applications);
-        match applications
-            .send(*address, *is_http2, outgoing.reuse_conditions(pooling, is_beside), body, &|| {
-                outgoing.build_request()
-            })
-            .await
-        {
+        let admitted = match &protected {
+            Some(call) => match call.admit(&connection.plane, *address, &outgoing).await {
+                Ok(admitted) => Some(admitted),
+                Err(error) => {
+                    refusals += 1;
+                    refusal = Some(call.refusal_error(&error));
+                    if refusals < INSTANCES_ASKED_MAX && call.may_move_after(&error) {
+                        continue;
+                    }
+                    break;
+                }
+            },
+            None => None,
+        };
+
+        let reuse = outgoing.reuse_conditions(pooling, is_beside);
+        let sent = applications.send(*address, *is_http2, reuse, body, &|| outgoing.build_request()).await;
+        if let Some(admitted) = admitted {
+            admitted.finish(&sent);
+        }
+        match sent {
             Ok(mut response) => {
                 if let Some(private) = private {
                     private.set_destination(UpstreamKey::Local(*address));
@@ -290,7 +318,7 @@ pub(super) async fn to_application(
                         return Err(Error { delivery: DeliveryStatus::Closed, ..Error::no_response(reason) });
                     }
                     Delivery::Unknown => return Err(Error::no_response(reason)),
-                    Delivery::NoCapacity => Error::busy(reason),
+                    Delivery::NoCapacity | Delivery::Busy => Error::busy(reason),
                     Delivery::NotDelivered | Delivery::TimedOut => Error::unavailable(reason),
                 };
                 if !body.is_intact() {
@@ -299,5 +327,6 @@ pub(super) async fn to_application(
             }
         }
     }
-    Err(last)
+    // A refusal shows that an instance is alive, whatever has happened to the next one.
+    Err(refusal.unwrap_or(last))
 }

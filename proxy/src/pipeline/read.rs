@@ -63,6 +63,7 @@ pub(super) fn read_request_head(
     exchange.prefers_http2 =
         if is_session { peer_fields.is_http2 == Some(true) } else { request.version() == Version::HTTP_2 };
     exchange.is_counted = peer_fields.is_counted;
+    exchange.rank = peer_fields.rank;
     exchange.is_private = peer_fields.is_private || connection.private.is_needed(request);
     if let Some(method) = peer_fields.method {
         request.extensions_mut().insert(OriginalMethod(method));

@@ -45,12 +45,16 @@ impl ApplicationPort {
         let permitted = evaluate_policies(view.access_rules_for(target, request.port), &request)?;
         let addresses = vec![self.application];
         let protocol = self.protocol;
+        // A stated limit prevails over the default of another Service with the same port.
+        let services = self.services.iter().filter_map(|name| view.services.get(name));
+        let service = services.min_by_key(|service| service.options.local.concurrency_limit.is_adaptive()).cloned();
         let endpoints = LocalEndpoints {
             addresses,
             protocol,
             tls: None,
             pooling: PoolSettings::default(),
             istio: BTreeMap::new(),
+            service,
             permitted,
         };
         match exchange {

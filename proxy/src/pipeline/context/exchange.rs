@@ -11,7 +11,7 @@ use isthmus_model::rules::http::Scheme;
 
 use super::{Connection, ConnectionScope, DownstreamPeer, Extensions};
 use crate::http::RequestBody;
-use crate::http::fields::{CLIENT_CERTIFICATE, client_certificate, set_forwarded_fields};
+use crate::http::fields::{CLIENT_CERTIFICATE, RequestRank, client_certificate, set_forwarded_fields};
 use crate::http::head::{Authority, BadRequest};
 use crate::http::upgrade::PendingUpgrade;
 use crate::net::limits::ConnectionPermit;
@@ -36,6 +36,8 @@ pub(crate) struct Exchange {
     pub(crate) is_private: bool,
     /// See [`PeerFields::is_counted`].
     pub(crate) is_counted: bool,
+    /// See [`PeerFields::rank`].
+    pub(crate) rank: Option<RequestRank>,
     /// Whether the client speaks HTTP/2, so that the application may too.
     pub(crate) prefers_http2: bool,
     /// The headers for mirrored requests, if they differ from the request's.
@@ -70,6 +72,7 @@ impl Exchange {
             upgrade: None,
             is_private: false,
             is_counted: false,
+            rank: None,
             prefers_http2: false,
             mirror_headers: None,
             token: None,

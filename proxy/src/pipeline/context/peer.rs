@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use http::HeaderValue;
 use ipnet::IpNet;
 use isthmus_identity::clock;
+use isthmus_model::decision::affinity::score;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::Selection;
@@ -154,6 +155,8 @@ pub(crate) struct PeerSession {
     pub(crate) host: String,
     /// The instances that the SNI selects; `None` for all.
     pub(crate) selection: Option<Selection>,
+    /// A hash of the peer's identity, by which overload protection tells clients apart.
+    pub(crate) client_key: u64,
     /// The cached `X-Forwarded-Client-Cert` value for the application.
     client_certificate: OnceLock<HeaderValue>,
     last_pair: SessionPair,
@@ -175,7 +178,9 @@ impl PeerSession {
         let client_certificate = OnceLock::new();
         let expired = CancellationToken::new();
         let host = service.host();
-        Ok(Self { peer, service, host, selection, client_certificate, last_pair: SessionPair::default(), expired })
+        let client_key = score(peer.id(), ());
+        let last_pair = SessionPair::default();
+        Ok(Self { peer, service, host, selection, client_key, client_certificate, last_pair, expired })
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.

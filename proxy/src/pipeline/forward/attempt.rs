@@ -6,15 +6,16 @@ use std::sync::atomic::Ordering;
 use http::{Response, StatusCode, uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::service::Endpoint;
-use isthmus_model::view::Site;
+use isthmus_model::view::{Service, Site};
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::UpstreamRequest;
+use super::admit::ProtectedCall;
 use super::watch::PendingAttempt;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::strip_response;
-use crate::http::fields::{DeliveryStatus, take_delivery_status, take_peer};
+use crate::http::fields::{DeliveryStatus, RequestRank, take_delivery_status, take_peer};
 use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
@@ -114,6 +115,8 @@ impl Attempt<'_> {
             let policy = destination.service.traffic_policy(destination.port.port);
             let over_tls = outgoing.tls_pool(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.application_pool());
+            let call = ProtectedCall::outbound(&destination.service, outgoing.client_address, waiting.state.pick.rank);
+            let admitted = call.admit(plane, address, outgoing).await.map_err(AttemptFailure::busy)?;
             let sent = applications
                 .send(
                     address,
@@ -123,6 +126,7 @@ impl Attempt<'_> {
                     &request,
                 )
                 .await;
+            admitted.finish(&sent);
             return sent.map_err(|error| error.into_attempt_error(*is_http2));
         }
         self.send_over_session(waiting).await
@@ -181,7 +185,9 @@ impl Attempt<'_> {
         }
         drop(pending);
         waiting.record_sent(&lease);
-        let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
+        let rank = stated_rank(&waiting.state.pick, &destination.service);
+        let request =
+            outgoing.to_peer(authority, destination.port.protocol, rank, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| AttemptError::Refused(Error::bad_request(error)))?;
         // A stalled write is not repeated, but it starts the time after which a standby opens.
         let is_watched =
@@ -191,13 +197,29 @@ impl Attempt<'_> {
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         waiting.state.pair = counted;
-        check_delivery(&mut response, &lease)?;
+        check_delivery(&mut response, &lease, AttemptFailure::busy)?;
         HeaderCase::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
             from_http2(&mut response);
         }
         Ok(response.map(|body| outgoing.body.attach_guards(body, (), lease)))
     }
+}
+
+/// Returns the rank for the called data plane, unless that would assume the same: the header costs both sides time. It
+/// takes a call without a rank for one of version 0.4.0, which needs other treatment if the service has a standby, or
+/// if the call leaves a cluster that exports the service.
+fn stated_rank(pick: &Pick, service: &Service) -> Option<RequestRank> {
+    let is_whole_import = service.federated
+        && !service.exported_here
+        && service.subset.is_none()
+        && service.alias.is_none()
+        && service.instance.is_none();
+    let is_assumed = pick.rank == RequestRank::default()
+        && service.steering.is_none()
+        && !service.options.may_have_standby
+        && (pick.key().cluster().is_none() || is_whole_import);
+    (!is_assumed).then_some(pick.rank)
 }
 
 /// The reason why an attempt got no response.
@@ -220,8 +242,12 @@ impl SessionFailure for AttemptError {
 }
 
 /// Returns an error with the reported delivery status if the destination's data plane, and not the application,
-/// generated `response`.
-pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: &Lease) -> Result<(), AttemptError> {
+/// generated `response`. `when_busy` makes the failure for a destination that has no room.
+pub(in crate::pipeline) fn check_delivery<B>(
+    response: &mut Response<B>,
+    lease: &Lease,
+    when_busy: fn(String) -> AttemptFailure,
+) -> Result<(), AttemptError> {
     let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) else { return Ok(()) };
     Err(match delivery {
         DeliveryStatus::Denied | DeliveryStatus::InPlace => {
@@ -232,7 +258,7 @@ pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: 
             AttemptFailure { is_session_over: true, ..AttemptFailure::not_delivered(Cause::Identity, reason) }.into()
         }
         DeliveryStatus::NotSent => AttemptFailure::not_delivered(Cause::Instance, reason).into(),
-        DeliveryStatus::Busy => AttemptFailure::no_capacity(reason).into(),
+        DeliveryStatus::Busy => when_busy(reason).into(),
         DeliveryStatus::Broken => AttemptFailure::no_response(Delivery::Unknown, reason).into(),
         DeliveryStatus::Closed => AttemptFailure::no_response(Delivery::Ended, reason).into(),
     })

@@ -18,6 +18,10 @@ use crate::pipeline::route::CalledPort;
 /// Timeout of a copy if the rule has none: Envoy's default for requests.
 const TAKES_MAX: Duration = Duration::from_secs(15);
 
+/// The extension that marks a request as a copy.
+#[derive(Clone, Copy)]
+pub(super) struct IsMirror;
+
 /// Properties of the original request that its copies need.
 pub(super) struct MirrorContext {
     /// The client's address; `None` for the sidecar's own workload.
@@ -38,6 +42,7 @@ pub(super) fn send(plane: &DataPlane, rule: &RouteRule, origin: &MirrorContext, 
         }
         let Some(place) = plane.try_start_mirror() else { return };
         let mut head = outgoing.build_request().map(|_| RequestBody::empty());
+        head.extensions_mut().insert(IsMirror);
         if let Some(headers) = &origin.headers {
             head.headers_mut().clone_from(headers);
         }

@@ -16,10 +16,11 @@ use isthmus_wire::observe::Cause;
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
+use super::mirror::IsMirror;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::{AbsoluteForm, Inspected};
 use crate::http::body::BodyError;
-use crate::http::fields::PeerFields;
+use crate::http::fields::{PeerFields, RequestRank};
 use crate::http::head::{Authority, HTTP_PORT, absolute, with_body};
 use crate::http::replay::Replay;
 use crate::http::spelling::HeaderCase;
@@ -174,7 +175,15 @@ impl<'a> UpstreamRequest<'a> {
     pub(super) fn pick_criteria(&self, client: Option<IpAddr>) -> BalancerContext<'_> {
         let request = Some((self.head.method(), self.head.uri()));
         let preferred = self.private.and_then(PrivateUpstream::destination);
-        BalancerContext { client, request, affinity: self.client, preferred, is_dry_run: is_dry_run(self.head) }
+        let is_mirror = self.head.extensions().get::<IsMirror>().is_some();
+        BalancerContext {
+            client,
+            request,
+            affinity: self.client,
+            preferred,
+            is_dry_run: is_dry_run(self.head),
+            is_mirror,
+        }
     }
 
     /// Returns the TLS connection pool for the request, if the application speaks TLS.
@@ -306,6 +315,7 @@ impl<'a> UpstreamRequest<'a> {
         &self,
         authority: &uri::Authority,
         port: AppProtocol,
+        rank: Option<RequestRank>,
         peer: Option<HeaderValue>,
     ) -> Result<Request<Body>, http::Error> {
         let mut request = self.build_request();
@@ -328,6 +338,7 @@ impl<'a> UpstreamRequest<'a> {
             is_http2,
             is_private,
             is_counted: self.is_counted,
+            rank,
             client,
             ingress,
             certificate: self.certificate.cloned(),

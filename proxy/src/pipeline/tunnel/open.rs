@@ -243,7 +243,7 @@ async fn open_at(
         let is_session_over = plane.sessions().may_try_another(&lease, &error, pick.key(), name);
         AttemptFailure { is_session_over, ..undelivered_failure(error) }
     })?;
-    check_delivery(&mut response, &lease)?;
+    check_delivery(&mut response, &lease, AttemptFailure::no_capacity)?;
     if response.status() != StatusCode::OK {
         return Err(undelivered_failure(format!("CONNECT was answered with {}", response.status())).into());
     }

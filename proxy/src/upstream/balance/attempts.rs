@@ -6,11 +6,14 @@
 //! retry budget. A stalled attempt continues while other sessions are opened, and a safe request is hedged.
 //! None of that reaches a closed standby: a call without another way waits for the decision (`standby`).
 //!
+//! A request that an overloaded instance refuses tries two others within the budget, unless it is sticky (`rank`).
+//!
 //! An attempt whose session is closing is resent on another session to the same destination, and stays one attempt.
 
 mod choice;
 mod engine;
 mod failure;
+mod rank;
 mod standby;
 
 use std::future::pending;
@@ -25,6 +28,7 @@ use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryC
 pub(crate) use engine::{AttemptPolicy, RetrySafety};
 pub(crate) use failure::{AttemptFailure, Delivery};
 use isthmus_model::decision::plan::UpstreamKey;
+use rank::Ranking;
 use tokio::time::{Instant, sleep_until};
 
 use crate::http::replay::Replay;
@@ -49,6 +53,7 @@ pub(crate) struct Attempts<'a> {
     /// The engine's last command; `None` before the first attempt has ended.
     command: Option<AttemptCommand>,
     tried: TriedDestinations,
+    ranking: Ranking,
     /// The start of the last attempt.
     began: Instant,
     /// The circuit breaker's retry permit, held from the first retry on.
@@ -110,7 +115,10 @@ impl<'a> Attempts<'a> {
         rules: AttemptPolicy<'a>,
     ) -> Self {
         let began = Instant::now();
-        let engine = Engine::new(rules);
+        let mut engine = Engine::new(rules);
+        let is_sticky =
+            call.affinity.is_some() || call.preferred.is_some() || destinations.service.options.has_session_affinity;
+        engine.stays_if_busy = is_sticky || call.is_mirror;
         destinations.traffic.lock_budget().deposit(rules.budget, began);
         Self {
             destinations: OpenDestinations::new(destinations),
@@ -119,6 +127,7 @@ impl<'a> Attempts<'a> {
             engine,
             command: None,
             tried: TriedDestinations::default(),
+            ranking: Ranking::default(),
             began,
             retry_permit: None,
         }
@@ -140,6 +149,7 @@ impl<'a> Attempts<'a> {
             next = Box::pin(self.pick_after_reports()).await;
         }
         while let Some(mut pick) = next.take() {
+            self.rank_attempt(&mut pick);
             if !self.call.is_dry_run {
                 pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
                 self.destinations.report_call(pick.key());
@@ -361,7 +371,10 @@ impl<'a> Attempts<'a> {
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = self.engine.rules.retry.is_some()
             || Instant::now() - self.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
-        self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
+        self.tried.record_failed(pick, is_prompt && !matches!(delivery, Delivery::NoCapacity | Delivery::Busy));
+        if delivery == Delivery::Busy {
+            self.ranking.record_refusal(pick);
+        }
 
         self.step(AttemptEvent::Failed(Box::new(failure)));
     }

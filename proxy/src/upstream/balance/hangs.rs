@@ -4,7 +4,6 @@
 //! then goes to another destination as a probe. If the probe is answered sooner than the clients gave up, the suspect
 //! is ejected.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use http::{Method, Uri};
@@ -33,28 +32,37 @@ impl CallKind {
     /// Returns the kind of a `request`, or of a TCP connection. Query values and path segments that look like IDs are
     /// ignored.
     pub(crate) fn from_call(port: u16, request: Option<(&Method, &Uri)>) -> Self {
-        let mut hasher = DefaultHasher::new();
-        port.hash(&mut hasher);
+        let mut hash = u64::from(port);
         if let Some((method, uri)) = request {
-            let is_id = |segment: &&str| segment.contains(|c: char| c.is_ascii_digit());
-            let words = uri.path().split('/').filter(|segment| !is_id(segment));
-            let pairs = uri.query().into_iter().flat_map(|query| query.split('&'));
-            let keys = pairs.filter_map(|pair| pair.split('=').next());
-            for part in words.chain(keys).chain([method.as_str()]) {
-                part.hash(&mut hasher);
+            hash = mix(hash, method.as_str().as_bytes());
+            for segment in uri.path().as_bytes().split(|byte| *byte == b'/') {
+                if !segment.iter().any(u8::is_ascii_digit) {
+                    hash = mix(hash, segment);
+                }
+            }
+            for pair in uri.query().into_iter().flat_map(|query| query.as_bytes().split(|byte| *byte == b'&')) {
+                hash = mix(hash, pair.split(|byte| *byte == b'=').next().unwrap_or_default());
             }
         }
 
-        Self(hasher.finish().to_le_bytes()[0] % 64)
+        // The highest bits of a product depend on all of its input.
+        Self(mix(hash, b"").to_be_bytes()[0] >> 2)
     }
 
-    pub(super) fn number(self) -> u8 {
+    pub(crate) fn number(self) -> u8 {
         self.0
     }
 
     pub(super) fn bit(self) -> u64 {
         1 << self.0
     }
+}
+
+/// Adds a word to a multiplicative hash. Both sides hash each request, and SipHash would cost several times as much. A
+/// client gains nothing by choosing its bucket.
+fn mix(hash: u64, word: &[u8]) -> u64 {
+    let sum = word.iter().fold(hash, |sum, byte| sum.rotate_left(7) ^ u64::from(*byte));
+    (sum ^ 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
 /// The calls that clients have abandoned since a destination last answered.

@@ -202,9 +202,7 @@ impl UpstreamState {
 
     /// Updates the error rate with one call. `is_served` is false if the upstream failed or declined it.
     pub(super) fn record_served(&self, is_served: bool, now: Instant) {
-        let sample_permille = if is_served { 0 } else { 1_000 };
-        let weighted_sum = self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + sample_permille;
-        self.error_permille.store(weighted_sum / ERROR_RATE_SMOOTHING, Ordering::Relaxed);
+        self.update_error_rate(if is_served { 0 } else { 1_000 }, now);
 
         let errors_before = self.consecutive_errors.load(Ordering::Relaxed);
         let now_micros = micros(now.saturating_duration_since(self.latency.since));
@@ -218,6 +216,17 @@ impl UpstreamState {
             self.consecutive_errors.store(errors_before + 1, Ordering::Relaxed);
             self.last_error_micros.store(now_micros, Ordering::Relaxed);
         }
+    }
+
+    /// Records that the upstream is overloaded. That lowers its share, but is no evidence of its death.
+    pub(super) fn record_overload(&self, now: Instant) {
+        self.update_error_rate(1_000, now);
+        self.last_error_micros.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
+    }
+
+    fn update_error_rate(&self, sample_permille: u64, now: Instant) {
+        let weighted_sum = self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + sample_permille;
+        self.error_permille.store(weighted_sum / ERROR_RATE_SMOOTHING, Ordering::Relaxed);
     }
 
     /// Records an error response of the application, or else a reset or a timeout, of a call that began at `began`.

@@ -4,6 +4,7 @@ mod affinity;
 mod ejection;
 mod pick;
 mod plan_cache;
+mod regular;
 pub(super) mod standby;
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,6 +16,7 @@ use std::time::Duration;
 use ejection::EjectionLimit;
 use http::uri::Authority;
 use isthmus_model::decision::affinity::score;
+use isthmus_model::decision::overload::Criticality;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::selection::Selection;
@@ -23,6 +25,7 @@ use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};
 pub use pick::Pick;
 use plan_cache::{CachedPlan, PlanKey};
+use regular::RegularParts;
 use standby::GateState;
 use tokio::time::Instant;
 
@@ -53,6 +56,7 @@ pub struct PortBalancer {
     metrics: Arc<Metrics>,
     targets: Mutex<HashMap<UpstreamKey, Arc<UpstreamState>>>,
     plans: Mutex<BTreeMap<PlanKey, Arc<CachedPlan>>>,
+    regular_parts: Mutex<BTreeMap<PlanKey, RegularParts>>,
     /// The comparison of clusters for each port, kept for as long as a plan uses it.
     comparisons: Mutex<BTreeMap<u16, Weak<SharedComparison>>>,
     reported: Arc<Comparisons>,
@@ -83,6 +87,7 @@ impl PortBalancer {
             permits: Permits::default(),
             targets: Mutex::default(),
             plans: Mutex::default(),
+            regular_parts: Mutex::default(),
             latest: Mutex::default(),
             generation: AtomicU64::new(0),
             server_first_kinds: AtomicU64::new(0),
@@ -148,9 +153,10 @@ impl PortBalancer {
 
         if let Some((proximity, receivers)) = planned.diverted_candidates(pick.key().cluster(), random >> 16, now)
             && !tried.is_level_exhausted(*proximity)
-            && let Some(diverted) = planned.pick_among(self, *proximity, receivers, random >> 32, now, fits)
+            && let Some(mut diverted) = planned.pick_among(self, *proximity, receivers, random >> 32, now, fits)
         {
             pick.release_trial(now);
+            diverted.rank.criticality = Criticality::Failover;
             return Some(diverted);
         }
         Some(pick)
@@ -235,7 +241,9 @@ impl PortBalancer {
         let first = sample(random & 0xFFFF_FFFF);
         let second = sample(random >> 32);
         let chosen = if second.is_cheaper_than(first, now) { second } else { first };
-        chosen.admits(now).then(|| planned.new_pick(self, pick.proximity, chosen, now))
+        let mut instead = chosen.admits(now).then(|| planned.new_pick(self, pick.proximity, chosen, now))?;
+        instead.rank = pick.rank;
+        Some(instead)
     }
 
     /// Chooses the destination `key`, if the service has it.

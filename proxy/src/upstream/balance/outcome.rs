@@ -36,6 +36,8 @@ pub(crate) enum AttemptOutcome {
     ClientFailed,
     /// A limit of a data plane was reached.
     NoCapacity,
+    /// The instance is overloaded, and its data plane has refused the call.
+    Busy,
 }
 
 /// The effect of an [`AttemptOutcome`] on the destination's health.
@@ -44,6 +46,8 @@ pub(crate) enum HealthOutcome {
     Healthy,
     /// The destination is alive but rejected the call. The client may be the cause, so this causes no ejection.
     Declined,
+    /// The destination is alive, but should get fewer calls. An ejection would overload the others.
+    Overloaded,
     Failed(FailureKind),
     /// Either the destination hangs, or the call waits by design, like a long poll ([`hangs`](super::hangs)).
     Unanswered(CallKind),
@@ -80,6 +84,7 @@ impl AttemptOutcome {
             HealthOutcome::Healthy => Some(CallOutcome::Answered(took)),
             HealthOutcome::Declined if self == Self::Closed => Some(CallOutcome::Closed),
             HealthOutcome::Declined => Some(CallOutcome::Refused),
+            HealthOutcome::Overloaded => Some(CallOutcome::Failed),
             HealthOutcome::Failed(failure) => (!failure.is_certain()).then_some(CallOutcome::Failed),
             HealthOutcome::Unanswered(_) => Some(CallOutcome::Abandoned(waited)),
             HealthOutcome::Unknown => None,
@@ -105,6 +110,7 @@ impl AttemptOutcome {
             Self::ConnectFailed => HealthOutcome::Failed(FailureKind::Address),
             Self::Unreachable => HealthOutcome::Failed(FailureKind::Connect),
             Self::ConnectionBroken | Self::TimedOut => HealthOutcome::Failed(FailureKind::Reset),
+            Self::Busy => HealthOutcome::Overloaded,
             Self::Abandoned(kind) => HealthOutcome::Unanswered(kind),
             Self::Unconfirmed | Self::ClientFailed | Self::NoCapacity => HealthOutcome::Unknown,
         }
@@ -114,7 +120,7 @@ impl AttemptOutcome {
 #[cfg(test)]
 mod tests {
     use FailureKind::{Address, Connect, GatewayError, Reset, ServerError};
-    use HealthOutcome::{Declined, Failed, Healthy, Unanswered, Unknown};
+    use HealthOutcome::{Declined, Failed, Healthy, Overloaded, Unanswered, Unknown};
 
     use super::*;
 
@@ -134,6 +140,7 @@ mod tests {
             (&[AttemptOutcome::ConnectFailed], Failed(Address)),
             (&[AttemptOutcome::Unreachable], Failed(Connect)),
             (&[AttemptOutcome::ConnectionBroken, AttemptOutcome::TimedOut], Failed(Reset)),
+            (&[AttemptOutcome::Busy], Overloaded),
             (&[AttemptOutcome::Abandoned(kind)], Unanswered(kind)),
             (&[AttemptOutcome::Unconfirmed, AttemptOutcome::ClientFailed, AttemptOutcome::NoCapacity], Unknown),
         ] {

@@ -129,6 +129,8 @@ pub(crate) struct BalancerContext<'a> {
     pub(crate) preferred: Option<UpstreamKey>,
     /// Whether the call is a dry run, which outlier detection ignores.
     pub(crate) is_dry_run: bool,
+    /// Whether the call is a copy of a request, whose response is dropped.
+    pub(crate) is_mirror: bool,
 }
 
 impl Destinations<'_> {

@@ -20,6 +20,9 @@ pub const ATTEMPTS_MAX: u32 = 6;
 /// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
 /// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: u32 = 2;
+/// How many further destinations a call tries after overloaded ones: another instance, and then another cluster. Each
+/// may make it wait.
+const REROUTES_MAX: u32 = 2;
 /// How many further sessions an attempt tries if its session is closing. Even if all of the usual pooled sessions are
 /// closing, the last try gets a new session.
 const RESENDS_MAX: usize = SESSIONS_USUAL;
@@ -141,6 +144,10 @@ pub(super) struct Engine<'a> {
     pub(super) failure: Option<Box<AttemptFailure>>,
     /// Set while a standby is closed. Until this time, a call that reaches no instance is held instead of failed.
     pub(super) holds_until: Option<Instant>,
+    /// Whether the call fails if its destination is overloaded, instead of trying another one.
+    pub(super) stays_if_busy: bool,
+    /// The number of attempts that an overloaded instance has refused.
+    pub(super) refusals: u32,
     attempts: u32,
     pub(super) revisits: u32,
     /// The number of retries and hedges after the request may have reached an application.
@@ -155,6 +162,8 @@ impl<'a> Engine<'a> {
             rules,
             failure: None,
             holds_until: None,
+            stays_if_busy: false,
+            refusals: 0,
             attempts: 1,
             revisits: 0,
             redeliveries: 0,
@@ -267,7 +276,7 @@ impl<'a> Engine<'a> {
 
     fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
         // A busy site is up, so its standby stays closed, and waiting calls would add to its load.
-        if failure.delivery == Delivery::NoCapacity {
+        if matches!(failure.delivery, Delivery::NoCapacity | Delivery::Busy) {
             self.holds_until = None;
         }
 
@@ -275,9 +284,22 @@ impl<'a> Engine<'a> {
             Delivery::NotDelivered | Delivery::NoCapacity if self.may_attempt_again(inputs) => {
                 AttemptCommand::Send(None)
             }
+            Delivery::Busy => self.after_refusal(inputs),
             Delivery::NotDelivered | Delivery::TimedOut => self.hold(inputs).unwrap_or(AttemptCommand::Fail),
             Delivery::Ended | Delivery::Unknown if self.may_redeliver(failure) => self.retry_delivered(inputs),
             _ => AttemptCommand::Fail,
+        }
+    }
+
+    /// Reroutes a call that an overloaded instance has refused. That is charged to the budget, because all instances
+    /// may be overloaded, and each refusal costs their proxies work.
+    fn after_refusal(&mut self, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
+        self.refusals += 1;
+        let may_reroute = !self.stays_if_busy && self.refusals <= REROUTES_MAX && self.may_attempt_again(inputs);
+        if may_reroute && (inputs.try_charge)(RetryCost::SpareRetry) {
+            AttemptCommand::Send(None)
+        } else {
+            AttemptCommand::Fail
         }
     }
 
@@ -364,6 +386,11 @@ mod tests {
         POST no-budget       | refused prompt                               | send fail
         POST deadline        | refused prompt                               | send fail
         POST lost            | refused                                      | fail
+        POST                 | shed shed shed                               | send¢ send¢ fail
+        POST no-budget       | shed                                         | fail
+        POST sticky          | shed                                         | fail
+        POST lost            | shed                                         | fail
+        POST standby         | shed slow                                    | send¢ fail
         POST                 | no-session                                   | fail
         POST                 | closed refused                               | fail fail
         POST                 | reset                                        | fail
@@ -405,6 +432,7 @@ mod tests {
         match name {
             "refused" => failed(Delivery::NotDelivered, 503),
             "busy" => failed(Delivery::NoCapacity, 503),
+            "shed" => failed(Delivery::Busy, 503),
             "no-session" => failed(Delivery::TimedOut, 503),
             "closed" => failed(Delivery::Ended, 502),
             "reset" => failed(Delivery::Unknown, 502),
@@ -443,6 +471,7 @@ mod tests {
         let payload = payloads.into_iter().find(|(word, _)| has(word)).map_or(Payload::Whole, |(_, payload)| payload);
         let mut engine = Engine::new(AttemptPolicy { safety, retry: retry.as_ref(), budget: &budget, deadline });
         engine.holds_until = has("standby").then_some(severe_at);
+        engine.stays_if_busy = has("sticky");
         let commands = events.split(' ').map(|name| {
             let mut paid = "";
             let try_charge = &mut |cost| {

@@ -14,6 +14,8 @@ pub(crate) enum Delivery {
     NotDelivered,
     /// Not delivered, because the upstream has no capacity and is unlikely to have any soon.
     NoCapacity,
+    /// Not delivered, because the data plane in front of the instance has refused the request as one too many.
+    Busy,
     /// Not delivered, because neither this upstream nor any other opened a session in time.
     TimedOut,
     /// The application itself has closed the connection or the stream, perhaps after reading the request.
@@ -69,6 +71,10 @@ impl AttemptFailure {
             ending: AttemptOutcome::NoCapacity,
             ..Self::not_delivered(Cause::Connection, reason)
         }
+    }
+
+    pub(crate) fn busy(reason: impl ToString) -> Self {
+        Self { delivery: Delivery::Busy, ending: AttemptOutcome::Busy, ..Self::not_delivered(Cause::Instance, reason) }
     }
 
     pub(crate) fn no_response(delivery: Delivery, reason: impl ToString) -> Self {

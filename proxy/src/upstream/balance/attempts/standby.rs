@@ -86,8 +86,10 @@ impl<'a> OpenDestinations<'a> {
     /// Records the failure of an attempt. An instance that is busy, or that has closed the connection itself, is
     /// reachable.
     pub(super) fn record_failure(&self, pick: &Pick, failure: &AttemptFailure) {
-        if matches!(failure.delivery, Delivery::NoCapacity | Delivery::Ended) {
-            return;
+        match failure.delivery {
+            Delivery::Busy => return self.record_answer(pick.key()),
+            Delivery::NoCapacity | Delivery::Ended => return,
+            Delivery::NotDelivered | Delivery::TimedOut | Delivery::Unknown => {}
         }
 
         let is_refusal = failure.delivery == Delivery::NotDelivered

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::PortBalancer;
 use super::ejection::EjectionLimit;
+use crate::http::fields::RequestRank;
 use crate::upstream::balance::candidates::{Candidate, ComparedGroup};
 use crate::upstream::balance::circuit_breaker::{BreakerOverflow, BreakerPermit, ResourceKind};
 use crate::upstream::balance::hangs::CallKind;
@@ -33,6 +34,8 @@ pub struct Pick {
     /// The chosen upstream.
     pub destination: Arc<Upstream>,
     pub(in crate::upstream::balance) proximity: Proximity,
+    /// The attempt's standing if the destination is overloaded.
+    pub(crate) rank: RequestRank,
     traffic: Arc<PortBalancer>,
     policy: Arc<TrafficPolicy>,
     ejection_limit: EjectionLimit,
@@ -66,6 +69,7 @@ impl Pick {
         Self {
             destination: candidate.upstream.clone(),
             proximity,
+            rank: RequestRank::default(),
             traffic: traffic.clone(),
             policy: policy.clone(),
             load: InFlightGuard::for_target(&candidate.target),
@@ -238,6 +242,10 @@ impl Pick {
             HealthOutcome::Declined => {
                 self.record_alive(OutlierRecord::record_success, now);
                 self.target().record_served(false, now);
+            }
+            HealthOutcome::Overloaded => {
+                self.record_alive(OutlierRecord::record_response_start, now);
+                self.target().record_overload(now);
             }
             HealthOutcome::Failed(failure) => self.record_failure(failure, now),
             HealthOutcome::Unanswered(kind) => self.record_abandoned(kind, now),
