@@ -22,6 +22,7 @@ mod known;
 mod link;
 mod membership;
 mod orders;
+mod overloads;
 mod remote;
 mod routes;
 mod server;

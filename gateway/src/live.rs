@@ -10,6 +10,7 @@ mod first_seen;
 mod history;
 mod journal;
 mod orders;
+mod overloads;
 pub mod prometheus;
 mod standby_calls;
 
@@ -31,6 +32,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 pub(crate) use journal::{Journal, Observation};
 pub use orders::{LOG_LASTS_MAX, ObserveOrders, OrderError, Ordered};
+use overloads::OverloadTable;
 use parking_lot::{Mutex, MutexGuard};
 use standby_calls::StandbyCalls;
 use tokio::sync::{Notify, watch};
@@ -61,6 +63,7 @@ pub struct Live {
     journal: Arc<Mutex<Journal>>,
     pub(crate) problems: FirstSeen,
     pub(crate) comparisons: ComparisonPool,
+    pub(crate) overloads: OverloadTable,
     orders: ObserveOrders,
 }
 
@@ -76,6 +79,7 @@ impl Default for Live {
             journal: Arc::default(),
             problems: FirstSeen::default(),
             comparisons: ComparisonPool::default(),
+            overloads: OverloadTable::default(),
             orders: ObserveOrders::default(),
         }
     }

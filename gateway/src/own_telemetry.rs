@@ -24,6 +24,7 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     spawn(Box::pin(state.live.clone().follow(plane.clone())));
     spawn(Box::pin(state.live.clone().follow_skipped(plane.clone())));
     spawn(Box::pin(state.live.comparisons.clone().run_exchanges(ReporterId::default(), plane.clone())));
+    spawn(Box::pin(state.live.overloads.clone().follow(plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
     let plane = plane.clone();
     let ended = shutdown.clone().cancelled_owned();

@@ -3,7 +3,7 @@
 use isthmus_model::decision::comparison::{ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
 
 use crate::error::WireError;
-use crate::field;
+use crate::field::{self, clamp_to};
 use crate::observe::{ClusterResults, Comparison, Move};
 
 /// The maximum number of comparisons in one message. A data plane evaluates any further degraded services from its own
@@ -72,11 +72,6 @@ fn decode_results(record: &ClusterResults) -> Result<(Group, Tally), WireError> 
     let [calls, seconds, refused] = [record.calls, record.seconds, record.refused].map(|sum| clamp_to(sum, SUM_MAX));
     let [failed, late, cost] = [record.failed, record.late, record.cost].map(|sum| clamp_to(sum, calls));
     Ok((group, Tally { calls, failed, late, cost, squares: clamp_to(record.squares, cost), seconds, refused }))
-}
-
-/// Clamps `number` to `0..=max`. NaN becomes 0, because it would propagate through every sum.
-fn clamp_to(number: f64, max: f64) -> f64 {
-    if number > 0.0 { number.min(max) } else { 0.0 }
 }
 
 #[cfg(test)]

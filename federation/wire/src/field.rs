@@ -49,6 +49,11 @@ pub(crate) fn count(field: &'static str, count: usize, limit: usize) -> Result<(
     if count <= limit { Ok(()) } else { Err(WireError::TooMany { field, count, limit }) }
 }
 
+/// Clamps `number` to `0..=max`. NaN becomes 0, because it would propagate through every sum.
+pub(crate) fn clamp_to(number: f64, max: f64) -> f64 {
+    if number > 0.0 { number.min(max) } else { 0.0 }
+}
+
 #[cfg(test)]
 mod tests {
     use isthmus_model::name::ServiceName;

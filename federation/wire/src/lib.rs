@@ -12,6 +12,7 @@ mod field;
 pub mod health;
 mod instances;
 pub mod links;
+pub mod overload;
 pub mod quota;
 mod sidecars;
 pub mod skip_notices;

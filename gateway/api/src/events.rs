@@ -60,6 +60,8 @@ pub enum EventKind {
     /// An exported service has no available instance, either in any cluster, or in one cluster whose calls no other
     /// cluster takes over.
     Unavailable,
+    /// Instances of a service in the gateway's cluster get more calls than they can answer, and some are shed.
+    Overload,
     /// A cluster has added or withdrawn its export, or changed its share or priority.
     ExportChanged,
     /// An operator has evacuated or drained a cluster.
@@ -84,12 +86,12 @@ pub enum EventKind {
 }
 
 impl Event {
-    /// Whether the event is an ongoing failover, evacuation or outage.
+    /// Whether the event is an ongoing failover, overload, evacuation or outage.
     #[must_use]
     pub fn affects_calls(&self) -> bool {
-        use EventKind::{ClusterDown, Evacuation, Failover, Unavailable};
+        use EventKind::{ClusterDown, Evacuation, Failover, Overload, Unavailable};
         self.ended_at.is_none()
             && self.severity != Severity::Good
-            && matches!(self.key.kind, ClusterDown | Failover | Unavailable | Evacuation)
+            && matches!(self.key.kind, ClusterDown | Failover | Unavailable | Overload | Evacuation)
     }
 }

@@ -102,7 +102,7 @@ pub use overview::{
 };
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
 pub use registry::{RegistryView, Replica, Role};
-pub use services::{Backend, ClusterResults, Destination, Endpoints, Level, MovedCalls, Service, Services};
+pub use services::{Backend, ClusterResults, Destination, Endpoints, Level, MovedCalls, Overload, Service, Services};
 pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};

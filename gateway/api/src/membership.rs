@@ -76,7 +76,7 @@ pub struct GatewayRemoval {
 }
 
 /// The services whose calls an evacuation would move.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EvacuationPlan {
     /// The cluster.
     pub cluster: ClusterName,
@@ -84,6 +84,12 @@ pub struct EvacuationPlan {
     pub evacuated_percent: u8,
     /// The services that the cluster exports.
     pub services: Vec<EvacuatedService>,
+    /// The services whose calls from the asked cluster stay because of its data residency. Other clusters' calls move.
+    #[serde(default)]
+    pub confined: Vec<ServiceName>,
+    /// The clusters in which instances of these services are overloaded.
+    #[serde(default)]
+    pub overloads: Vec<crate::Overload>,
 }
 
 /// The instances of a service that an evacuated cluster exports.

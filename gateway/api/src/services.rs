@@ -53,7 +53,7 @@ pub struct Backend {
 
 /// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
 /// destinations that failed recently.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The service.
     pub service: ServiceName,
@@ -73,9 +73,53 @@ pub struct Endpoints {
     /// The calls that brownout failover shifts to a better-performing cluster, overriding the shares in `levels`.
     #[serde(default)]
     pub moved: Vec<MovedCalls>,
+    /// The clusters in which instances are overloaded, on any port.
+    #[serde(default)]
+    pub overloads: Vec<Overload>,
     /// The gateways that did not respond, as `cluster/gateway`. `moved` omits the calls of their proxies.
     #[serde(default)]
     pub silent_gateways: Vec<String>,
+}
+
+/// The overloaded instances of a service in one cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Overload {
+    /// The service.
+    pub service: ServiceName,
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The number of overloaded instances.
+    pub instances: usize,
+    /// The number of requests that they get at once, together.
+    pub limit: u64,
+    /// The requests a second that they get.
+    pub admitted_per_second: f64,
+    /// The requests a second that are refused, or whose callers give up while they wait. A request counts at each
+    /// instance that refuses it.
+    pub shed_per_second: f64,
+}
+
+impl Overload {
+    /// The share of the requests that is shed, from 0 to 1.
+    #[must_use]
+    pub fn shed_share(&self) -> f64 {
+        self.shed_per_second / (self.shed_per_second + self.admitted_per_second).max(f64::MIN_POSITIVE)
+    }
+}
+
+impl fmt::Display for Overload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, instances, limit, admitted_per_second, .. } = self;
+        let (noun, verb, whose) =
+            if *instances == 1 { ("instance", "gets", "its") } else { ("instances", "get", "their") };
+        let decimals = usize::from(*admitted_per_second < 10.0);
+        let shed_percent = 100.0 * self.shed_share();
+        write!(
+            f,
+            "{instances} {noun} in {cluster} {verb} {admitted_per_second:.decimals$} calls/s, {limit} at once; "
+        )?;
+        write!(f, "{shed_percent:.0} % of {whose} calls are shed")
+    }
 }
 
 /// Calls that data planes move from one cluster to another.

@@ -136,6 +136,7 @@ async fn endpoints(
         found.moved = moved.entries;
         found.silent_gateways = moved.silent;
     }
+    found.overloads = super::overloads::overloads(&state, &now.registry, [&found.service]).await;
     Ok(Json(found))
 }
 
@@ -239,13 +240,17 @@ async fn revoke_token(
 }
 
 async fn evacuation_plan(
+    State(state): State<AdminState>,
     State(now): State<GatewaySnapshot>,
     path: Result<Path<ClusterName>, PathRejection>,
 ) -> Result<Json<api::EvacuationPlan>, AdminError> {
     let Path(cluster) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     let unknown =
         || AdminError::new(StatusCode::NOT_FOUND, format!("{cluster} is not a member: see `isthmus cluster list`"));
-    now.evacuation_plan(&cluster).map(Json).ok_or_else(unknown)
+    let mut plan = now.evacuation_plan(&cluster).ok_or_else(unknown)?;
+    let services: Vec<_> = plan.services.iter().map(|one| &one.service).collect();
+    plan.overloads = super::overloads::overloads(&state, &now.registry, services).await;
+    Ok(Json(plan))
 }
 
 async fn change_membership(

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_model::name::Label;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::plugin::PLUGINS_MAX;
 use isthmus_model::rules::telemetry::{CallCounts, Edge, LogFilter, PerSide, TelemetrySettings};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_wire::comparison::{decode_reports, encode_reports};
-use isthmus_wire::observe::{Comparison, DryRun, DryRunResult, Instruction, Report, Taps};
-use isthmus_wire::skip_notices;
+use isthmus_wire::observe::{Comparison, DryRun, DryRunResult, Instruction, Overload, Report, Taps};
 use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_calls, encode_settings};
+use isthmus_wire::{overload, skip_notices};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Status, Streaming};
@@ -118,6 +119,7 @@ async fn serve_stream(
                 record_report(inputs, &watched.identity, &report)?;
                 let skipped = skip_notices::decode(&report.skipped).map_err(|error| Status::invalid_argument(error.to_string()))?;
                 inputs.live.record_skipped(&current, skipped);
+                record_overloads(inputs, &current, watched, &report.overloads)?;
                 let pooled = exchange_results(inputs, &current, watched, &report.comparisons)?;
                 if !pooled.is_empty() {
                     outgoing.send(Ok(Instruction { pooled, ..Instruction::default() })).await.map_err(gone)?;
@@ -161,6 +163,28 @@ fn record_report(inputs: &ControlContext, identity: &SpiffeId, report: &Report) 
     Ok(())
 }
 
+/// Records the overloads that a sidecar reports. An untrusted namespace speaks only for its own services.
+fn record_overloads(
+    inputs: &ControlContext,
+    view: &View,
+    watched: &ObservedSidecar,
+    records: &[Overload],
+) -> Result<(), Status> {
+    let reports = overload::decode(records).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let tenant = untrusted_namespace(view, watched);
+    let believed = reports.into_iter().filter(|report| {
+        view.services.contains_key(&report.service)
+            && tenant.as_ref().is_none_or(|own| *own == report.service.namespace)
+    });
+    inputs.live.overloads.record_from_sidecar(watched.address, believed);
+    Ok(())
+}
+
+fn untrusted_namespace(view: &View, watched: &ObservedSidecar) -> Option<Label> {
+    let namespace = &watched.identity.as_workload()?.namespace;
+    (!view.forwarders.namespaces.contains(namespace)).then(|| namespace.clone())
+}
+
 /// Records this sidecar's call statistics, and returns other data planes' statistics for the services that are slow or
 /// failing for it.
 fn exchange_results(
@@ -171,8 +195,7 @@ fn exchange_results(
 ) -> Result<Vec<Comparison>, Status> {
     let own = decode_reports(own).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let workload = watched.identity.as_workload().cloned();
-    let tenant =
-        workload.as_ref().map(|one| one.namespace.clone()).filter(|own| !view.forwarders.namespaces.contains(own));
+    let tenant = untrusted_namespace(view, watched);
     Ok(encode_reports(
         &inputs
             .live

@@ -1,5 +1,5 @@
-//! Detects events from this gateway's data planes: unresponsive sidecars, calls to standbys, and callers that avoid
-//! instances which are reported as ready.
+//! Detects events from this gateway's data planes: unresponsive sidecars, overloads, calls to standbys, and callers
+//! that avoid instances which are reported as ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,6 +44,7 @@ impl CallerEvents {
         }
         let own = &now.config.cluster;
         let mut states = unresponsive_sidecars(state);
+        states.extend(state.live.overloads.list().into_iter().map(|report| overload_event(report.service, own)));
         let earlier = std::mem::take(&mut self.avoided_since);
         for (name, answers) in state.live.calls_by_service_and_cluster() {
             let Some(found) =
@@ -71,6 +72,17 @@ impl CallerEvents {
         }
         self.last_scan.insert((Instant::now(), states)).1.clone()
     }
+}
+
+fn overload_event(service: ServiceName, own: &ClusterName) -> (EventKey, Observation) {
+    let key = EventKey {
+        service: Some(service),
+        kind: EventKind::Overload,
+        cluster: Some(own.clone()),
+        detail: String::new(),
+    };
+    let what = format!("instances in {own} were overloaded, and their proxies shed calls");
+    (key, Observation::new(Severity::Notice, what))
 }
 
 /// Returns the event for a data plane's decision to call a standby.

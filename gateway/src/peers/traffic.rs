@@ -4,6 +4,7 @@
 //! administering one, learn of all. A compromised cluster must not get a map of the others, and can report only its own
 //! calls.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -15,7 +16,9 @@ use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
 use isthmus_model::decision::comparison::MovedTraffic;
-use isthmus_model::health::PeerTable;
+use isthmus_model::decision::membership::may_call;
+use isthmus_model::decision::overload::OverloadReport;
+use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::Registry;
@@ -28,8 +31,10 @@ use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
 use isthmus_wire::observe::{
     AttachedSidecars, Document, DryRun, DryRunResult, History, LogRequest, Logging, MoveList, MovesRequest,
-    RecentCalls, RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest, Watched,
+    OverloadList, OverloadsRequest, RecentCalls, RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest,
+    Watched,
 };
+use isthmus_wire::overload;
 use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, encode_calls};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -141,6 +146,16 @@ impl Traffic for TrafficService {
             caller.parse().ok(),
         );
         Ok(Response::new(MoveList { moves: moved.iter().map(encode_move).collect() }))
+    }
+
+    async fn overloads(&self, request: Request<OverloadsRequest>) -> Result<Response<OverloadList>, Status> {
+        let caller = caller::calling_gateway(&request)?;
+        let hears_all = *caller.cluster() == self.own.0 || self.registry.borrow().is_administrator(caller.cluster());
+        let view = self.view.borrow().clone();
+
+        let mut reports = self.live.overloads.list();
+        reports.retain(|report| hears_all || may_call(&view, caller.id(), &report.service).is_ok());
+        Ok(Response::new(OverloadList { overloads: overload::encode(&reports) }))
     }
 
     async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
@@ -285,6 +300,19 @@ impl OtherGateways {
             }
         };
         self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
+    }
+
+    /// Queries the gateways of these `clusters` for overloaded instances, each with its cluster. Gateways that count as
+    /// down are skipped, because a failover is the usual reason to ask.
+    pub async fn overloads(&self, clusters: &BTreeSet<&ClusterName>) -> Vec<(ClusterName, OverloadReport)> {
+        let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
+            let answer = client.overloads(OverloadsRequest {}).await.ok()?.into_inner();
+            let reports = overload::decode(&answer.overloads).ok()?;
+            Some(reports.into_iter().map(|report| (cluster.clone(), report)).collect())
+        };
+        let peers = self.peers.borrow().clone();
+        let is_down = |id| peers.get(&id).is_some_and(|peer| peer.reach == Reach::Down);
+        self.query_gateways(|id, cluster| clusters.contains(cluster) && !is_down(id), question).await.entries
     }
 
     /// Starts or continues a tap at the other gateways of this cluster.

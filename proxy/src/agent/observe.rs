@@ -9,8 +9,8 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::comparison::{decode_reports, encode_reports};
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
-use isthmus_wire::skip_notices;
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
+use isthmus_wire::{overload, skip_notices};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
@@ -114,6 +114,7 @@ async fn send_reports(
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = comparisons.wait_for_reports(), if !has_news => has_news = true,
             () = metrics.skip_notices.wait(), if !has_news => has_news = true,
+            () = metrics.overloads.wait(), if !has_news => has_news = true,
             // Delay the report after dialing another cluster, because a call is counted only when it ends.
             () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => {
                 has_news = true;
@@ -129,7 +130,8 @@ async fn send_reports(
                 let comparisons = encode_reports(&comparisons.take_reports());
                 let redirection_lost = metrics.redirection_lost.get() == 1;
                 let skipped = metrics.skip_notices.take().into_iter().map(skip_notices::encode).collect();
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, ..Report::default() };
+                let overloads = overload::encode(&metrics.overloads.reports());
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, overloads, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

@@ -60,7 +60,11 @@ pub(crate) fn failover_events(listed: Value, since: UnixMillis) -> Vec<String> {
     events.retain(|event| {
         matches!(
             event.key.kind,
-            EventKind::Failover | EventKind::Unavailable | EventKind::ClusterDown | EventKind::SidecarSilent
+            EventKind::Failover
+                | EventKind::Unavailable
+                | EventKind::Overload
+                | EventKind::ClusterDown
+                | EventKind::SidecarSilent
         )
     });
     events.retain(|event| event.ended_at.is_none_or(|ended_at| ended_at >= since));

@@ -95,6 +95,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/how-to/monitoring.md#alerts}
+      - alert: IsthmusServiceOverloaded
+        expr: sum by (service) (rate(isthmus_overload_shed_total{criticality!="mirror"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Instances are overloaded, and calls are shed: `isthmus service show` shows where", runbook: docs/how-to/monitoring.md#alerts}
       - alert: IsthmusRequestsFail
         expr: isthmus:failed_requests:ratio_rate5m > 0.01 and isthmus:requests:rate5m > 0.1
         for: 5m

@@ -173,3 +173,14 @@ tests:
         exp_alerts:
           - exp_labels: {service: shop/reviews, failed_cluster: us-east, severity: warning}
             exp_annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}
+  - interval: 1m
+    input_series:
+      - {series: 'isthmus_overload_shed_total{instance="a",service="shop/reviews",criticality="failover"}', values: '0+600x12'}
+      - {series: 'isthmus_overload_shed_total{instance="b",service="shop/ratings",criticality="regular"}', values: '0 0 0 0 0 600+0x7'}
+      - {series: 'isthmus_overload_shed_total{instance="c",service="shop/shadow",criticality="mirror"}', values: '0+600x12'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: IsthmusServiceOverloaded
+        exp_alerts:
+          - exp_labels: {service: shop/reviews, severity: warning}
+            exp_annotations: {summary: "Instances are overloaded, and calls are shed: `isthmus service show` shows where", runbook: docs/how-to/monitoring.md#alerts}

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use isthmus_api::{Calls, EvacuatedService, EvacuationPlan, MembershipChange, Sum, TrafficReport};
+use isthmus_api::{Calls, EvacuatedService, EvacuationPlan, MembershipChange, Overload, Sum, TrafficReport};
 use isthmus_config::duration;
 use isthmus_model::name::ClusterName;
 use tokio::time::{Instant, sleep};
@@ -18,8 +18,8 @@ use crate::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 It first lists the services that no other cluster has, which stay, and those that would have too few instances.
-If more calls fail than before, it takes all steps back and exits with 1. Run it in a cluster that administers
-the federation: other clusters see only the calls that begin or end in them.
+If more calls fail than before, or another cluster is overloaded and refuses them, it takes all steps back and exits
+with 1. Run it in a cluster that administers the federation: other clusters see only the calls that begin or end in them.
 
 Examples:
   isthmus cluster evacuate us-west --dry-run
@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// How long errors are watched after each step
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse)]
     interval: Duration,
-    /// By how many percentage points the errors of a service's moved calls may rise
+    /// By how many percentage points the errors of a service's moved calls, or its shed calls, may rise
     #[arg(long, value_name = "POINTS", default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=100))]
     max_error_rise: u8,
     /// Only list the services
@@ -66,7 +66,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     if args.undo {
         return change(asker, cluster, &MembershipChange::Evacuate { percent: 0 }).await;
     }
-    let answer = asker.client.get(&format!("/v1/clusters/{cluster}/evacuation")).await?;
+    let answer = asker.client.get(&plan_path(cluster)).await?;
     let plan: EvacuationPlan = serde_json::from_value(answer.clone()).map_err(|error| unreadable(&error))?;
     asker.print(answer, |plan| describe_plan(plan, args.percent))?;
     if args.dry_run {
@@ -154,7 +154,29 @@ async fn fetch_traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
     serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))
 }
 
-/// Watches error rates for one interval. Returns the reason for a rollback as the error.
+fn plan_path(cluster: &ClusterName) -> String {
+    format!("/v1/clusters/{cluster}/evacuation")
+}
+
+async fn fetch_overloads(asker: &Asker, cluster: &ClusterName) -> Result<Vec<Overload>, CliError> {
+    let answer = asker.client.get(&plan_path(cluster)).await?;
+    let plan: EvacuationPlan = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
+    Ok(plan.overloads)
+}
+
+/// Describes another cluster whose share of shed calls exceeds that at the time of `plan` by more than `allowed`. Error
+/// rates do not show these calls, because the evacuated cluster answers them.
+fn describe_new_overload(overloads: &[Overload], plan: &EvacuationPlan, allowed: f64) -> Option<String> {
+    let share_before = |now: &Overload| {
+        let before = plan.overloads.iter().find(|old| old.service == now.service && old.cluster == now.cluster);
+        before.map_or(0.0, Overload::shed_share)
+    };
+    let mut elsewhere = overloads.iter().filter(|overload| overload.cluster != plan.cluster);
+    let risen = elsewhere.find(|overload| overload.shed_share() > share_before(overload) + allowed)?;
+    Some(format!("{} is overloaded: {risen}", risen.service))
+}
+
+/// Watches error rates and overloads for one interval. Returns the reason for a rollback as the error.
 async fn watch_errors(
     asker: &Asker,
     args: &Args,
@@ -166,11 +188,11 @@ async fn watch_errors(
     loop {
         sleep(POLL_INTERVAL.min(args.interval)).await;
         let now = ErrorRates::read(asker, plan).await;
-        if let Some(reason) = now
-            .as_ref()
-            .ok()
-            .and_then(|now| now.describe_error_increase(before, f64::from(args.max_error_rise) / 100.0))
-        {
+        let overloads = fetch_overloads(asker, &args.cluster).await.unwrap_or_default();
+
+        let allowed = f64::from(args.max_error_rise) / 100.0;
+        let error_increase = || now.as_ref().ok()?.describe_error_increase(before, allowed);
+        if let Some(reason) = describe_new_overload(&overloads, plan, allowed).or_else(error_increase) {
             return Err(format!("at {percent} %, {reason}"));
         }
         if began.elapsed() >= args.interval {
@@ -188,6 +210,7 @@ fn describe_plan(plan: &EvacuationPlan, percent: u8) -> String {
     for one @ EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
         let effect = match one.overload_factor(percent) {
             Some(load) => format!("too few instances: each gets {load:.1} times its calls"),
+            None if plan.confined.contains(service) => "this cluster's calls stay: data residency".to_owned(),
             None if *ready_elsewhere == 0 => "stays: it exists nowhere else".to_owned(),
             None => continue,
         };
@@ -222,7 +245,8 @@ impl ErrorRates {
         TrafficReport { calls, silent_gateways: unreachable_gateways, .. }: TrafficReport,
         plan: &EvacuationPlan,
     ) -> Self {
-        let movable = plan.services.iter().filter(|service| service.ready_elsewhere > 0);
+        let movable =
+            plan.services.iter().filter(|one| one.ready_elsewhere > 0 || plan.confined.contains(&one.service));
         let services = movable.map(|one| (one.service.to_string(), Default::default())).collect();
         let mut errors = Self { services, unreachable_gateways, ..Self::default() };
         for row @ Calls { service, cluster, .. } in &calls {
@@ -273,7 +297,13 @@ mod tests {
             ready_elsewhere,
         };
         let services = [("shop/db", 1, 0), ("shop/ratings", 6, 2), ("shop/reviews", 3, 3)].map(service).into();
-        EvacuationPlan { cluster: "us-west".parse().expect("valid"), evacuated_percent: 0, services }
+        EvacuationPlan {
+            cluster: "us-west".parse().expect("valid"),
+            evacuated_percent: 0,
+            services,
+            confined: Vec::new(),
+            overloads: Vec::new(),
+        }
     }
 
     #[test]
@@ -282,6 +312,29 @@ mod tests {
         assert!(text.starts_with("1 of the 3 services") && !text.contains("reviews"), "{text}");
         assert!(text.contains("it exists nowhere else") && text.contains("each gets 4.0 times"), "{text}");
         assert!(!describe_plan(&plan(), 25).contains("ratings"));
+    }
+
+    #[test]
+    fn only_a_new_or_growing_overload_of_another_cluster_stops_the_evacuation() {
+        let overload = |cluster: &str, shed_per_second| Overload {
+            service: "shop/reviews".parse().expect("valid"),
+            cluster: cluster.parse().expect("valid"),
+            instances: 3,
+            limit: 12,
+            admitted_per_second: 90.0,
+            shed_per_second,
+        };
+        let plan = EvacuationPlan { overloads: vec![overload("eu-central", 10.0)], ..plan() };
+        for (cluster, shed, stops) in [
+            ("us-east", 10.0, true),
+            ("us-east", 1.0, false),
+            ("us-west", 10.0, false),
+            ("eu-central", 11.0, false),
+            ("eu-central", 30.0, true),
+        ] {
+            let reason = describe_new_overload(&[overload(cluster, shed)], &plan, 0.02);
+            assert_eq!(reason.is_some(), stops, "{cluster} sheds {shed}");
+        }
     }
 
     #[test]

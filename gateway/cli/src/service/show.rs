@@ -47,8 +47,9 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
     }
     let rule = endpoints.rule.iter().map(|rule| format!("shares: {rule}\n"));
     let moved = endpoints.moved.iter().map(|moved| format!("moved: {moved}\n"));
-    let notes: String =
-        rule.chain(moved).chain(endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"))).collect();
+    let overloads = endpoints.overloads.iter().map(|overload| format!("overloaded: {overload}\n"));
+    let names = endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"));
+    let notes: String = rule.chain(moved).chain(overloads).chain(names).collect();
     format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}{}", without(&endpoints.silent_gateways))
 }
 

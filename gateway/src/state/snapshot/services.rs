@@ -92,6 +92,7 @@ impl GatewaySnapshot {
             cluster_names: service.named_clusters.iter().map(|named| name.host_in(&named.cluster)).collect(),
             levels: port.map(|port| self.levels(service, port)).unwrap_or_default(),
             moved: Vec::new(),
+            overloads: Vec::new(),
             silent_gateways: Vec::new(),
         })
     }

@@ -18,8 +18,23 @@ impl GatewaySnapshot {
     /// calls. Returns `None` if `cluster` is not a member.
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
         let evacuated = |cluster: &ClusterName| self.registry.evacuated_clusters().get(cluster).copied().unwrap_or(0);
-        let services = self.export_capacity_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
-        let plan = api::EvacuationPlan { cluster: cluster.clone(), evacuated_percent: evacuated(cluster), services };
+        let members = self.registry.clusters();
+        let services = self.export_capacity_without(cluster, &members, |other| evacuated(other) < 100);
+
+        let is_confined = |name: &&ServiceName| {
+            let mut others = self.registry.substitute_exporters(cluster, name, &members).into_iter();
+            others.any(|other| !self.residency_allows_move(name, cluster, other))
+        };
+        let stranded = services.iter().filter(|one| one.ready_elsewhere == 0).map(|one| &one.service);
+        let confined = stranded.filter(is_confined).cloned().collect();
+
+        let plan = api::EvacuationPlan {
+            cluster: cluster.clone(),
+            evacuated_percent: evacuated(cluster),
+            services,
+            confined,
+            overloads: Vec::new(),
+        };
         self.snapshot.is_member(cluster).then_some(plan)
     }
 
