@@ -23,7 +23,7 @@ verify:
     .ci/run --full
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
-nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20")
+nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20") (sim-overload-nightly "4")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/macos
@@ -85,6 +85,15 @@ sim-brownout SCENARIO SEED:
 # All scenarios, with many seeds
 sim-brownout-nightly SEEDS="20":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::brownout -- --ignored --nocapture
+
+# One scenario of overloaded instances, with one seed
+sim-overload SCENARIO SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::overload::{{SCENARIO}} -- --ignored --exact --nocapture
+
+# All scenarios with several seeds, and those of the limiter alone with many
+sim-overload-nightly SEEDS="4":
+    SIM_SEEDS=100 cargo test --workspace --lib decision::overload
+    SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::overload -- --ignored --nocapture
 
 # Routine work under calls that must neither fail nor move, for about so many minutes (root; tests/README.md)
 quiet-day SEED="0" MINUTES="20":

@@ -14,6 +14,7 @@ mod gateway;
 mod ledger;
 mod links;
 mod network;
+mod overload;
 mod residency;
 mod sites;
 mod standby;
