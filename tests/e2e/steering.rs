@@ -3,6 +3,7 @@
 mod brownout;
 mod events;
 mod external;
+mod overload;
 mod promotion;
 mod rehearsal;
 mod residency;
