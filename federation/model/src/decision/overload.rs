@@ -356,8 +356,8 @@ impl Limiter {
         self.limit.as_ref().map(ActiveLimit::patience_secs).or_else(|| self.detector.patience_secs()).unwrap_or(0.0)
     }
 
-    /// Whether requests of this kind take slots. An adaptive limit ignores the kinds whose callers do not give up, and
-    /// those whose callers always do.
+    /// Whether requests of this kind take slots. An adaptive limit ignores a kind whose callers never give up, and a
+    /// kind that they give up even without an overload, such as long polls.
     fn limits_kind(&self, kind: u8) -> bool {
         match &self.limit {
             Some(ActiveLimit::Adaptive(limit)) => limit.includes_kind(kind) && !self.detector.is_chronic(kind),

@@ -118,7 +118,7 @@ impl View {
 pub(super) struct ResidencyIndex {
     /// The catalog as its source has it.
     original: Arc<LocalCatalog>,
-    /// The same catalog with rewritten routes, from which the view is built.
+    /// The catalog from which the view is built: the original, with its routes rewritten.
     pub(super) catalog: Arc<LocalCatalog>,
     /// The backends of the rewritten routes.
     backends: Arc<BTreeMap<ServiceName, RoutedResidency>>,

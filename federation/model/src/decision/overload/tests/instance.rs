@@ -38,7 +38,7 @@ pub(super) struct Scenario {
 pub(super) struct Results {
     /// For each load, the percentage of its measured calls that were answered in time.
     pub(super) good: Vec<f64>,
-    /// The same for all loads together.
+    /// The percentage of all loads' measured calls that were answered in time.
     pub(super) all_good: f64,
     pub(super) refused: Vec<usize>,
     /// The last time at which there was a limit.
