@@ -137,7 +137,9 @@ impl OwnIdentity {
         let has_roots = bundle.is_some();
         // Update the denied keys even if the previous roots stay in use.
         if let Some(bundle) = bundle.or_else(|| self.live.trust().as_deref().cloned()) {
-            self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
+            // A departure denies the cluster's keys, so it always gets this far.
+            let departures = Arc::new(registry.departures_seen_by(&self.cluster));
+            self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())).with_departures(departures));
         }
         if has_roots {
             self.persist_roots(&committed.0);

@@ -16,9 +16,11 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
-use isthmus_model::name::{FederationDomain, TrustDomain};
+use isthmus_model::name::{ClusterName, FederationDomain, TrustDomain};
+use isthmus_model::registry::departure::DepartureTimes;
 use isthmus_model::registry::token::TokenId;
 use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
 use webpki::aws_lc_rs::{ECDSA_P256_SHA256, ECDSA_P384_SHA384};
 use webpki::{EndEntityCert, KeyUsage};
@@ -85,6 +87,7 @@ pub struct TrustBundle {
     federation: FederationDomain,
     roots: Vec<ParsedRoot>,
     denied: Arc<BTreeSet<Digest>>,
+    departures: Arc<DepartureTimes>,
 }
 
 /// A cluster's intermediate in a verified path.
@@ -112,7 +115,7 @@ impl TrustBundle {
             return Err(IdentityError::RootCount(roots.len()));
         }
         let roots = roots.into_iter().map(ParsedRoot::read).collect::<Result<_, _>>()?;
-        Ok(Self { federation, roots, denied: Arc::default() })
+        Ok(Self { federation, roots, denied: Arc::default(), departures: Arc::default() })
     }
 
     /// Sets the denylist: keys of gateways, or of intermediates. Denying an intermediate denies every leaf that it
@@ -120,6 +123,18 @@ impl TrustBundle {
     #[must_use]
     pub fn with_denied(self, denied: Arc<BTreeSet<Digest>>) -> Self {
         Self { denied, ..self }
+    }
+
+    /// Sets the departures of other clusters. They do not affect handshakes, only
+    /// [established sessions](crate::TlsPeer::revoked).
+    #[must_use]
+    pub fn with_departures(self, departures: Arc<DepartureTimes>) -> Self {
+        Self { departures, ..self }
+    }
+
+    /// The time at which `cluster` last left or was fenced.
+    pub(crate) fn departure_of(&self, cluster: &ClusterName) -> Option<UnixMillis> {
+        self.departures.get(cluster).copied()
     }
 
     /// The federation whose roots these are.

@@ -30,6 +30,7 @@ use crate::health::ReplicaFreshness;
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, FederationDomain, Label, NameParts, NamespacedName, ServiceName, TrustDomain};
 use crate::registry::Epoch;
+use crate::registry::departure::DepartureTimes;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
 use crate::rules::external::{self, Egress, EgressPolicy, ExternalHosts};
@@ -104,7 +105,9 @@ pub struct View {
     pub roots: Arc<[Vec<u8>]>,
     /// The deny list: keys (SPKI, SHA-256) that are not trusted, even if they chain to a root.
     pub denied: Arc<BTreeSet<Digest>>,
-    /// The version of the registry that `roots` and `denied` come from.
+    /// The other clusters that have left or were fenced.
+    pub departures: Arc<DepartureTimes>,
+    /// The version of the registry that `roots`, `denied` and `departures` come from.
     pub epoch: Epoch,
     /// The addresses at which the local cluster's sidecars reach the control ports of its gateways, sorted.
     pub control_ports: Arc<[SocketAddr]>,
@@ -184,6 +187,7 @@ impl View {
             site: Arc::new(site),
             roots: Arc::from([]),
             denied: Arc::default(),
+            departures: Arc::default(),
             epoch: Epoch::default(),
             control_ports: Arc::from([]),
             clusters: OrdMap::new(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use isthmus_identity::TrustBundle;
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::registry::Epoch;
+use isthmus_model::registry::departure::DepartureTimes;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_wire::control::{self, Ask};
@@ -29,11 +30,12 @@ pub(super) struct ViewTracker {
     trusted: Option<TrustedRoots>,
 }
 
-/// The roots and revoked keys, with the registry epoch that they come from.
+/// The roots, revoked keys and departures, with the registry epoch that they come from.
 #[derive(Debug)]
 struct TrustedRoots {
     roots: Arc<[Vec<u8>]>,
     denied: Arc<BTreeSet<Digest>>,
+    departures: Arc<DepartureTimes>,
     epoch: Epoch,
 }
 
@@ -85,15 +87,17 @@ impl ViewTracker {
                 }
                 next.roots = known.roots.clone();
                 next.denied = known.denied.clone();
+                next.departures = known.departures.clone();
                 next.epoch = known.epoch;
                 Ok(None)
             }
             _ => {
                 let roots = next.roots.clone();
                 let denied = next.denied.clone();
+                let departures = next.departures.clone();
                 let epoch = next.epoch;
-                let bundle = bundle.with_denied(denied.clone());
-                self.trusted = Some(TrustedRoots { roots, denied, epoch });
+                let bundle = bundle.with_denied(denied.clone()).with_departures(departures.clone());
+                self.trusted = Some(TrustedRoots { roots, denied, departures, epoch });
                 Ok(Some(bundle))
             }
         }
@@ -252,10 +256,11 @@ mod tests {
         assert!(!views.holding());
     }
 
-    /// An update with the roots, `denied` revoked keys and the given registry epoch.
+    /// An update with the roots, `denied` revoked keys, a departure and the given registry epoch.
     fn denials(denied: u8, restored_at: u64, revision: u64) -> control::Update {
         let denied = (0..denied).map(|key| vec![key; 32]).collect();
-        let roots = Some(control::Roots { der: vec![root()], denied, restored_at, revision });
+        let departures = vec![control::Departure { cluster: "us-west".to_owned(), at: revision }];
+        let roots = Some(control::Roots { der: vec![root()], denied, departures, restored_at, revision });
         control::Update { roots, ..control::Update::default() }
     }
 
@@ -269,6 +274,7 @@ mod tests {
         assert!(views.apply_update(denials(1, 0, 8)).expect("valid").is_none());
         let view = views.view_to_publish(&questions, false).expect("with the roots that are known");
         assert_eq!((view.denied.len(), view.roots.to_vec()), (2, vec![root()]));
+        assert_eq!(view.departures.values().map(|at| at.0).collect::<Vec<_>>(), [9]);
         assert_eq!(views.trust_epoch(), Epoch { revision: 9, ..Epoch::default() }, "it tells the gateway so");
         // The gateway catches up; a key may be trusted again then.
         assert!(views.apply_update(denials(1, 0, 10)).expect("valid").is_some());

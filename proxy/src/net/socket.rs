@@ -262,11 +262,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
     delegate_write!(stream);
 }
 
-/// Breaks `stream` when the key of `peer` is revoked. Other reasons to distrust it leave time to finish.
+/// Breaks `stream` when `peer` is [revoked](TlsPeer::revoked). Other reasons to distrust it leave time to finish.
 pub(crate) fn cut_when_revoked<S>(stream: S, peer: Arc<TlsPeer>) -> AbortableStream<S> {
     AbortableStream::new(stream, async move {
         peer.revoked().await;
-        tracing::warn!(peer = %peer.id(), "session cut: its key is denied");
+        tracing::warn!(peer = %peer.id(), "session cut: its key is denied, or its cluster was removed");
     })
 }
 

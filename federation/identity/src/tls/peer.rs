@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::value::time::UnixMillis;
 use parking_lot::Mutex;
 use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
@@ -21,6 +22,8 @@ pub struct TlsPeer {
     chain: Vec<CertificateDer<'static>>,
     trust: watch::Receiver<Option<Arc<TrustBundle>>>,
     first: Verified,
+    /// The latest departure of the peer's cluster that was known at the handshake.
+    earlier_departure: Option<UnixMillis>,
     judged: Mutex<CachedVerification>,
 }
 
@@ -39,8 +42,9 @@ impl LiveIdentity {
         let by = self.trust()?;
         let chain: Vec<_> = tls.peer_certificates()?.iter().map(|one| one.clone().into_owned()).collect();
         let first = judge(&by, &chain).ok()?;
+        let earlier_departure = by.departure_of(&first.id().trust_domain.cluster);
         let judged = Mutex::new(CachedVerification { by, verdict: Ok(first.clone()) });
-        Some(TlsPeer { chain, trust, first, judged })
+        Some(TlsPeer { chain, trust, first, earlier_departure, judged })
     }
 }
 
@@ -73,9 +77,13 @@ impl TlsPeer {
 
     fn verdict(&self) -> Result<Verified, VerifyError> {
         let current = self.trust.borrow().clone().ok_or(VerifyError::NoTrust)?;
+        self.verdict_under(&current)
+    }
+
+    fn verdict_under(&self, trust: &Arc<TrustBundle>) -> Result<Verified, VerifyError> {
         let mut judged = self.judged.lock();
-        if !Arc::ptr_eq(&judged.by, &current) {
-            *judged = CachedVerification { verdict: judge(&current, &self.chain), by: current };
+        if !Arc::ptr_eq(&judged.by, trust) {
+            *judged = CachedVerification { verdict: judge(trust, &self.chain), by: trust.clone() };
         }
         judged.verdict.clone()
     }
@@ -83,20 +91,35 @@ impl TlsPeer {
     /// Completes when a change of the roots or the denylist makes the peer untrusted. The certificate's expiry alone
     /// does not wake it.
     pub async fn distrusted(&self) {
-        self.wait_for_verdict(|verdict| verdict.is_err()).await;
+        self.wait_for_bundle(|trust| self.verdict_under(trust).is_err()).await;
     }
 
-    /// Completes when the peer's key is put on the denylist; its traffic must then end immediately. Other losses of
-    /// trust, such as a retired root, leave time to drain.
+    /// Completes when the peer's traffic must end immediately: its valid certificate is denied, or its cluster has
+    /// left or was fenced. Other losses of trust, such as expiry or a retired root, leave time to drain.
+    ///
+    /// The denylist cannot decide about an expired certificate. The registry may have dropped its issuer long ago, and
+    /// also denies the issuer of a gateway that was only scaled down.
     pub async fn revoked(&self) {
-        self.wait_for_verdict(|verdict| matches!(verdict, Err(VerifyError::Revoked))).await;
+        let mut known_departure = self.earlier_departure;
+        let is_revoked = |trust: &Arc<TrustBundle>| {
+            let departure = trust.departure_of(&self.id().trust_domain.cluster);
+            let has_departed = departure > known_departure;
+            known_departure = known_departure.max(departure);
+            match self.verdict_under(trust) {
+                // If the news of a departure is late, the peer may belong to the cluster that has joined since.
+                Ok(_) => false,
+                Err(VerifyError::Revoked) => true,
+                Err(_) => has_departed,
+            }
+        };
+        self.wait_for_bundle(is_revoked).await;
     }
 
-    async fn wait_for_verdict(&self, end: impl Fn(&Result<Verified, VerifyError>) -> bool) {
+    async fn wait_for_bundle(&self, mut is_end: impl FnMut(&Arc<TrustBundle>) -> bool) {
         let mut trust = self.trust.clone();
         loop {
-            trust.mark_unchanged();
-            if end(&self.verdict()) {
+            let current = trust.borrow_and_update().clone();
+            if current.as_ref().is_some_and(&mut is_end) {
                 return;
             }
             if trust.changed().await.is_err() {
@@ -110,5 +133,78 @@ impl TlsPeer {
 impl fmt::Debug for TlsPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Peer").field("id", &self.id().to_string()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::task::{Context, Waker};
+
+    use isthmus_model::registry::departure::DepartureTimes;
+
+    use super::*;
+    use crate::authority::RootAuthority;
+    use crate::certificate;
+    use crate::fixture::{HOUR, TestFederation, ders, federation_domain, id};
+
+    /// The peer of a session with us-west, and the roots that it is verified against.
+    struct Session {
+        peer: TlsPeer,
+        trust: watch::Sender<Option<Arc<TrustBundle>>>,
+        bundle: TrustBundle,
+    }
+
+    impl Session {
+        /// Opens a session `hours` ago, with a certificate for one hour. The cluster had left once before.
+        fn opened_before(hours: u32) -> Self {
+            let now = SystemTime::now() - HOUR * hours;
+            let root = RootAuthority::create(&federation_domain(), now).expect("created");
+            let federation = TestFederation { root, now };
+            let chain = ders(&federation.credentials(&id("spiffe://us-west.acme.mesh/ns/shop/sa/web")).1);
+            let bundle = federation.bundle();
+            let first = bundle.verify(&chain, PeerUsage::Client, now).expect("valid at that time");
+            let by = Arc::new(bundle.clone());
+            let trust = watch::Sender::new(Some(by.clone()));
+            let judged = Mutex::new(CachedVerification { by, verdict: Ok(first.clone()) });
+            let earlier_departure = Some(UnixMillis(1));
+            Self { peer: TlsPeer { chain, trust: trust.subscribe(), first, earlier_departure, judged }, trust, bundle }
+        }
+
+        fn with_departure(&self, cluster: &str, at: u64) -> TrustBundle {
+            let departures = DepartureTimes::from([(cluster.parse().expect("valid"), UnixMillis(at))]);
+            self.bundle.clone().with_departures(Arc::new(departures))
+        }
+
+        fn with_denied_issuer(&self) -> TrustBundle {
+            let issuer = certificate::parse(&self.peer.chain[1]).expect("a certificate");
+            self.bundle.clone().with_denied(Arc::new(BTreeSet::from([certificate::key_digest(&issuer)])))
+        }
+
+        fn is_revoked_under(&self, bundle: TrustBundle) -> bool {
+            self.trust.send_replace(Some(Arc::new(bundle)));
+            std::pin::pin!(self.peer.revoked()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        }
+    }
+
+    #[test]
+    fn a_departure_ends_an_old_session_although_its_issuer_is_not_denied() {
+        let session = Session::opened_before(24 * 200);
+        assert!(session.is_revoked_under(session.with_departure("us-west", 2)));
+    }
+
+    #[test]
+    fn an_old_session_outlasts_a_scale_down_and_other_departures() {
+        let session = Session::opened_before(30);
+        assert!(!session.is_revoked_under(session.with_denied_issuer()));
+        assert!(!session.is_revoked_under(session.with_departure("us-west", 1)));
+        assert!(!session.is_revoked_under(session.with_departure("eu-central", 2)));
+    }
+
+    #[test]
+    fn only_the_denylist_ends_a_session_whose_certificate_is_valid() {
+        let session = Session::opened_before(0);
+        assert!(!session.is_revoked_under(session.with_departure("us-west", 2)));
+        assert!(session.is_revoked_under(session.with_denied_issuer()));
     }
 }

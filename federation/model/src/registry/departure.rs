@@ -65,6 +65,9 @@ pub struct Departure {
     pub nodes: BTreeMap<NodeId, NodeRecord>,
 }
 
+/// The time of each cluster's latest departure. The cluster may have joined again since.
+pub type DepartureTimes = BTreeMap<ClusterName, UnixMillis>;
+
 impl Departure {
     fn is_fence(&self) -> bool {
         matches!(self.manner, DepartureKind::Fenced { .. })
@@ -72,6 +75,13 @@ impl Departure {
 }
 
 impl Registry {
+    /// The departures that end sessions at the data planes of `cluster`: all but its own.
+    #[must_use]
+    pub fn departures_seen_by(&self, cluster: &ClusterName) -> DepartureTimes {
+        let others = self.departed.iter().filter(|(name, _)| *name != cluster);
+        others.map(|(name, departure)| (name.clone(), departure.at)).collect()
+    }
+
     pub(super) fn check_member_cluster(&self, cluster: &ClusterName) -> Result<(), Refusal> {
         if self.is_member(cluster) { Ok(()) } else { Err(Refusal::ClusterUnknown { cluster: cluster.clone() }) }
     }

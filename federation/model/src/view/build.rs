@@ -95,6 +95,7 @@ impl ViewSources {
             generation,
             roots: registry.root_certificates().into(),
             denied: Arc::new(registry.denied_in(&self.site.cluster)),
+            departures: Arc::new(registry.departures_seen_by(&self.site.cluster)),
             epoch: registry.epoch(),
             control_ports: self.control_ports(),
             clusters,

@@ -112,6 +112,8 @@ impl<'a> SourcesChange<'a> {
         }
         if !self.same_denials() {
             next.denied = reuse_if_equal(&self.view.denied, Arc::new(registry.denied_in(&site.cluster)));
+            next.departures =
+                reuse_if_equal(&self.view.departures, Arc::new(registry.departures_seen_by(&site.cluster)));
         }
         self.rebuild_services(&mut next);
         if next == *self.view {

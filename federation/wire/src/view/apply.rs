@@ -65,6 +65,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         generation: update.generation,
         roots,
         denied,
+        departures: decode_or_keep(update.roots.as_ref(), decode::departures, &view.departures)?,
         epoch,
         clusters,
         services,
@@ -81,7 +82,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         egress: decode_or_keep(update.external_hosts.as_deref(), external::decode_egress, &view.egress)?,
         plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
         forwarders: decode_or_keep(update.forwarders.as_deref(), authorization::decode_forwarders, &view.forwarders)?,
-        agreement: decode_or_keep(update.agreement.as_ref(), decode::replica_freshness, &view.agreement)?,
+        agreement: decode_or_keep(update.agreement.as_deref(), decode::replica_freshness, &view.agreement)?,
         ..View::empty(Site::clone(&view.site), coverage)
     })
 }

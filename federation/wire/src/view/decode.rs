@@ -9,7 +9,7 @@ use isthmus_model::decision::paths::STANDBY_PATHS_MAX;
 use isthmus_model::health::{Reach, ReplicaFreshness};
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
-use isthmus_model::registry::departure::DENIED_MAX;
+use isthmus_model::registry::departure::{DENIED_MAX, DEPARTED_MAX, DepartureTimes};
 use isthmus_model::registry::{Epoch, NODES_MAX};
 use isthmus_model::rules::subsets::SUBSETS_MAX;
 use isthmus_model::service::selection::{VARIANTS_PER_SERVICE_MAX, VariantId};
@@ -51,6 +51,15 @@ pub(super) fn roots(roots: &control::Roots) -> Result<DecodedTrust, WireError> {
     let denied = denied.map_err(|_| WireError::Key { field: "roots.denied" })?;
     let epoch = Epoch { restored_at: UnixMillis(roots.restored_at), revision: roots.revision };
     Ok((roots.der.clone().into(), Arc::new(denied), epoch))
+}
+
+pub(super) fn departures(roots: &control::Roots) -> Result<Arc<DepartureTimes>, WireError> {
+    field::count("roots.departures", roots.departures.len(), DEPARTED_MAX)?;
+    let mut departures = DepartureTimes::new();
+    for departure in &roots.departures {
+        departures.insert(field::name("roots.departures", &departure.cluster)?, UnixMillis(departure.at));
+    }
+    Ok(Arc::new(departures))
 }
 
 pub(super) fn control_ports(ports: &control::ControlPorts) -> Result<Arc<[SocketAddr]>, WireError> {

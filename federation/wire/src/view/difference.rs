@@ -90,6 +90,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         generation: full.generation,
         roots: full.roots.clone(),
         denied: full.denied.clone(),
+        departures: full.departures.clone(),
         epoch: full.epoch,
         control_ports: full.control_ports.clone(),
         clusters: full.clusters.clone(),
@@ -220,6 +221,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         // `roots_changed`, `changed` and `absent` compare these. The epoch is sent with the roots.
         roots: _,
         denied: _,
+        departures: _,
         epoch: _,
         services: _,
         coverage: _,
@@ -256,7 +258,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         absent: added(from_absent, to_absent),
         absent_addresses: added(from_absent_addresses, to_absent_addresses),
         control_ports: (from.control_ports != *control_ports).then(|| encode::control_ports(control_ports)),
-        agreement: (from.agreement != *agreement).then(|| encode::replica_freshness(agreement)),
+        agreement: (from.agreement != *agreement).then(|| Box::new(encode::replica_freshness(agreement))),
         authorizations: (from.authorizations != *authorizations).then(|| authorization::encode(authorizations)),
         authentications: (from.authentications != *authentications).then(|| authentication::encode(authentications)),
         external_hosts: (from.outside != *outside || from.egress != *egress).then(|| Box::new(external::encode(to))),
@@ -269,7 +271,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
 }
 
 fn roots_changed(from: &View, to: &View) -> bool {
-    from.roots != to.roots || from.denied != to.denied
+    from.roots != to.roots || from.denied != to.denied || from.departures != to.departures
 }
 
 /// Returns the services that are new or changed since `from`, sorted by name so that equal views give equal messages.

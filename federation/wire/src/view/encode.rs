@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 
 use isthmus_model::health::{Reach, ReplicaFreshness};
-use isthmus_model::name::Label;
+use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::selection::VariantId;
 use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, ServicePort};
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::RemoteClusters;
@@ -51,9 +52,14 @@ pub(super) fn roots(view: &View) -> control::Roots {
     control::Roots {
         der: view.roots.to_vec(),
         denied: view.denied.iter().map(|key| key.0.to_vec()).collect(),
+        departures: view.departures.iter().map(departure).collect(),
         restored_at: view.epoch.restored_at.0,
         revision: view.epoch.revision,
     }
+}
+
+fn departure((cluster, at): (&ClusterName, &UnixMillis)) -> control::Departure {
+    control::Departure { cluster: cluster.to_string(), at: at.0 }
 }
 
 pub(super) fn control_ports(ports: &[SocketAddr]) -> control::ControlPorts {
