@@ -31,14 +31,14 @@ const RELEASED_AT_ONCE: usize = 500;
 struct Quarantine(HashMap<ServiceName, Instant>);
 
 impl Quarantine {
-    /// Returns the services whose quarantine is over.
-    fn due(&mut self, vips: &VipTable) -> Vec<ServiceName> {
+    /// Returns the services whose quarantine is over, except those whose address `is_in_use`.
+    fn due(&mut self, vips: &VipTable, is_in_use: impl Fn(&ServiceName) -> bool) -> Vec<ServiceName> {
         let now = Instant::now();
         let since = |service: &ServiceName| (service.clone(), self.0.get(service).copied().unwrap_or(now));
         self.0 = vips.retired_services().map(since).collect();
         let surplus = vips.len().saturating_sub(RELEASE_FROM).min(RELEASED_AT_ONCE);
         let is_due = |service: &&ServiceName| self.0.get(*service).is_some_and(|since| now - *since >= QUARANTINE);
-        vips.retired_services().filter(is_due).take(surplus).cloned().collect()
+        vips.retired_services().filter(is_due).filter(|service| !is_in_use(service)).take(surplus).cloned().collect()
     }
 }
 
@@ -51,7 +51,7 @@ pub async fn keep_free(handle: Handle, shutdown: CancellationToken) {
             continue;
         }
         let registry = handle.registry().borrow().clone();
-        let services = quarantine.due(registry.vips());
+        let services = quarantine.due(registry.vips(), |service| registry.is_address_withheld(service));
         let is_held = |since: UnixMillis| UnixMillis::from(SystemTime::now()).since(since) < RELEASE_DELAY_AFTER_DRAIN;
         if services.is_empty() || registry.latest_drain().is_some_and(is_held) {
             continue;
@@ -79,18 +79,19 @@ mod tests {
         vips.assign(&second);
         (0..RELEASE_FROM).for_each(|number| vips.assign(&service(&format!("other-{number}"))));
         vips.retire(&first);
-        assert!(quarantine.due(&vips).is_empty());
+        assert!(quarantine.due(&vips, |_| false).is_empty());
         tokio::time::advance(QUARANTINE / 2).await;
         vips.retire(&second);
-        assert!(quarantine.due(&vips).is_empty());
+        assert!(quarantine.due(&vips, |_| false).is_empty());
         tokio::time::advance(QUARANTINE / 2).await;
-        assert_eq!(quarantine.due(&vips), std::slice::from_ref(&first));
+        assert!(quarantine.due(&vips, |service| *service == first).is_empty());
+        assert_eq!(quarantine.due(&vips, |_| false), std::slice::from_ref(&first));
         // A service that returns and is withdrawn again restarts its quarantine.
         vips.assign(&first);
-        assert!(quarantine.due(&vips).is_empty());
+        assert!(quarantine.due(&vips, |_| false).is_empty());
         vips.retire(&first);
-        assert!(quarantine.due(&vips).is_empty());
+        assert!(quarantine.due(&vips, |_| false).is_empty());
         tokio::time::advance(QUARANTINE / 2).await;
-        assert_eq!(quarantine.due(&vips), [second]);
+        assert_eq!(quarantine.due(&vips, |_| false), [second]);
     }
 }

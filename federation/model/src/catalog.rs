@@ -151,18 +151,20 @@ impl LocalCatalog {
         Some(export)
     }
 
-    /// Returns the export of `name` that `cluster` has withdrawn because it is draining. The cluster's own workloads
-    /// can still call the service by that name.
+    /// Returns the export of `name` that the registry lacks because `cluster` is draining, untrusted, or no member any
+    /// more. The cluster's own workloads can still call the service by that name.
     #[must_use]
-    pub fn drained_export(
+    pub fn withheld_export(
         &self,
         cluster: &ClusterName,
         registry: &Registry,
         name: &ServiceName,
     ) -> Option<RegisteredExport> {
-        let since = registry.draining_since(cluster)?;
+        let since = registry.exports_withheld_since(cluster)?;
         let is_offered = registry.exports().get(name).is_some_and(|offers| offers.get(cluster).is_some());
-        let export = self.export_of(name).filter(|_| !is_offered && registry.may_export(cluster, name))?;
+        // An export rule that names other clusters also holds for this cluster's own callers.
+        let is_ruled_out = registry.exporters_of(name).is_some_and(|exporters| !exporters.contains(cluster));
+        let export = self.export_of(name).filter(|_| !is_offered && !is_ruled_out)?;
         Some(RegisteredExport { export, since })
     }
 

@@ -147,13 +147,13 @@ fn diverted_services(view: &View, catalog: &LocalCatalog, has_standby: bool) -> 
     diverted.collect()
 }
 
-/// Returns the exports that this cluster may call, plus its own exports that are withdrawn while it is drained.
-fn exports_including_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
+/// Returns the exports that this cluster may call, plus its own withheld ones.
+fn exports_including_withheld(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
     let mut exports = registry.exports_visible_to(cluster);
-    if registry.draining_since(cluster).is_some() {
+    if registry.exports_withheld_since(cluster).is_some() {
         for name in catalog.services.keys() {
             catalog
-                .drained_export(cluster, registry, name)
+                .withheld_export(cluster, registry, name)
                 .into_iter()
                 .for_each(|own| exports.insert(cluster, name, own));
         }
@@ -183,7 +183,7 @@ impl InPod {
             let view = inputs.view.borrow_and_update().clone();
             // Nothing is deleted on the basis of possibly stale state.
             let is_current = view.agreement.stale_since.is_none() && source.stale_since.is_none();
-            let exports = exports_including_drained(&registry, &inputs.cluster, &source.catalog);
+            let exports = exports_including_withheld(&registry, &inputs.cluster, &source.catalog);
             let diverted = diverted_services(&view, &source.catalog, self.has_standby_endpoints);
             let seen = (exports, imports, gateways, headless(&view), diverted, is_current);
             let is_due = done.as_ref() != Some(&seen) && paused_until <= Instant::now();

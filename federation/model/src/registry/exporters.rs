@@ -48,6 +48,28 @@ impl Registry {
         }
     }
 
+    /// The time since which `cluster` keeps exports to itself, if it is draining, untrusted, or no member any more. The
+    /// registry has no time for a role, so that of the join stands in.
+    #[must_use]
+    pub fn exports_withheld_since(&self, cluster: &ClusterName) -> Option<UnixMillis> {
+        let departure = self.departed.get(cluster).filter(|_| !self.is_member(cluster));
+        let since = departure.map(|departure| departure.at).or_else(|| self.draining_since(cluster));
+        if since.is_some() || !self.is_untrusted(cluster) {
+            return since;
+        }
+        self.members().filter(|(_, node)| node.cluster == *cluster).map(|(_, node)| node.joined_at).min()
+    }
+
+    /// Whether the virtual address of a withdrawn service was assigned to a member that is untrusted and may not export
+    /// the service any more. That cluster's own workloads may still call the address.
+    #[must_use]
+    pub fn is_address_withheld(&self, service: &ServiceName) -> bool {
+        let holder = self.vips.get(service).and_then(|number| self.vips.holder_of(number));
+        holder.is_some_and(|holder| {
+            self.is_untrusted(holder) && !self.may_export(holder, service) && self.is_member(holder)
+        })
+    }
+
     pub(super) fn check_exporter(&self, origin: &ClusterName, service: &ServiceName) -> Result<(), Refusal> {
         if self.may_export(origin, service) {
             return Ok(());

@@ -235,10 +235,14 @@ impl VipTable {
         u32::try_from(self.assigned.len() + self.free.len()).unwrap_or(u32::MAX)
     }
 
+    /// The cluster in whose quota a number counts.
+    pub(super) fn holder_of(&self, number: VipNumber) -> Option<&ClusterName> {
+        self.held.iter().find(|(_, held)| held.numbers.contains(&number)).map(|(cluster, _)| cluster)
+    }
+
     /// Removes a number from the quota of the cluster that holds it.
     fn remove_from_quota(&mut self, number: VipNumber) {
-        let holder = self.held.iter().find(|(_, held)| held.numbers.contains(&number));
-        if let Some(cluster) = holder.map(|(cluster, _)| cluster.clone())
+        if let Some(cluster) = self.holder_of(number).cloned()
             && let Some(held) = self.held.get_mut(&cluster)
         {
             held.remove(number);

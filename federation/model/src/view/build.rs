@@ -283,13 +283,13 @@ impl ViewSources {
         }
     }
 
-    /// Returns the exports of a service that the local cluster may call, including its own export if a drain has
-    /// withdrawn that from the registry.
+    /// Returns the exports of a service that the local cluster may call, including its own
+    /// [withheld one](LocalCatalog::withheld_export).
     fn callable_exports(&self, name: &ServiceName) -> Option<ExportsByCluster> {
         let offers = self.registry.service_exports_visible_to(&self.site.cluster, name);
         let own = &self.site.cluster;
-        match self.catalog.drained_export(own, &self.registry, name) {
-            Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
+        match self.catalog.withheld_export(own, &self.registry, name) {
+            Some(withheld) => Some(offers.unwrap_or_default().with_export(own, Arc::new(withheld))),
             None => offers,
         }
     }

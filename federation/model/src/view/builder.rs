@@ -306,8 +306,10 @@ impl<'a> SourcesChange<'a> {
         if before.trust_in(own) != now.trust_in(own) {
             touched.extend(now.exports().iter().map(|(name, _)| name).chain(self.now.catalog.services.keys()));
         }
-        // Drains and export rules affect only the local cluster's exports.
-        if before.draining_since(own) != now.draining_since(own) || !before.export_rules().ptr_eq(now.export_rules()) {
+        // Drains, departures and export rules affect only the local cluster's exports.
+        if before.exports_withheld_since(own) != now.exports_withheld_since(own)
+            || !before.export_rules().ptr_eq(now.export_rules())
+        {
             touched.extend(self.now.catalog.services.iter().filter(|(_, local)| local.exported).map(|(name, _)| name));
             touched.extend(now.exports().of_cluster(own).into_iter().flat_map(ClusterExports::keys));
         }
