@@ -193,8 +193,9 @@ async fn serve_inbound(
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
-    record.is_dry_run = dry_run::detect_dry_run(&connection.scope, &mut exchange.request)?;
-    if !record.is_dry_run {
+    if record.is_dry_run {
+        dry_run::restore_authority(&connection.scope, &mut exchange.request)?;
+    } else {
         let port = authorize::application_port(connection, &exchange.request);
         extend::begin_for_workload(connection, exchange, port);
     }

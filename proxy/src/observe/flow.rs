@@ -20,6 +20,8 @@ pub(crate) const CLIENT_LEFT: &str = "DC";
 pub(crate) const BROKEN: &str = "UC";
 /// Envoy's flag for a response that timed out.
 pub(crate) const TIMED_OUT: &str = "UT";
+/// The response flag of requests that a policy or an external authorizer denies.
+pub(crate) const DENIED: &str = "UAEX";
 /// The gRPC status of a call whose client disconnected.
 pub(crate) const GRPC_CANCELLED: u8 = 1;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");

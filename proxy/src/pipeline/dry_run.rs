@@ -25,9 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
-use super::context::{
-    ConnectionScope, DENIED, DRY_RUN_HOST, Error, IsDryRun, OutboundPolicy, RequestPeer, ServiceDestination,
-};
+use super::context::{ConnectionScope, DRY_RUN_HOST, Error, IsDryRun, OutboundPolicy, RequestPeer, ServiceDestination};
 use super::forward::OwnRequest;
 use super::resolve::{destination_from_lookup, destination_of_host};
 use super::route::{CalledPort, MatchedHead, RouteMatch};
@@ -37,6 +35,7 @@ use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
 use crate::http::replay::Replay;
 use crate::http::{Body, RequestBody, reply};
+use crate::observe::flow::DENIED;
 use crate::upstream::application::CONNECT_WITHIN;
 
 /// The maximum number of services listed in a result.
@@ -328,19 +327,13 @@ fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<R
     Ok(head)
 }
 
-/// Whether an incoming request is a dry run. If so, restores the service's authority.
-pub(super) fn detect_dry_run(scope: &ConnectionScope, request: &mut Request<RequestBody>) -> Result<bool, Error> {
-    let (ConnectionScope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else {
-        return Ok(false);
-    };
-    // A prefix check, because this runs for every request and parsing the authority costs more.
-    if !authority.as_str().starts_with(DRY_RUN_HOST) {
-        return Ok(false);
-    }
-    let port = authority.port_u16().unwrap_or_default();
+/// Gives an incoming dry run the authority of its service.
+pub(super) fn restore_authority(scope: &ConnectionScope, request: &mut Request<RequestBody>) -> Result<(), Error> {
+    let ConnectionScope::Session(session, _) = scope else { return Ok(()) };
+    let port = request.uri().port_u16().unwrap_or_default();
     let service = format!("{}:{port}", session.service.host()).parse().map_err(Error::bad_request)?;
     *request.uri_mut() = absolute(service, std::mem::take(request.uri_mut())).map_err(Error::bad_request)?;
-    Ok(true)
+    Ok(())
 }
 
 /// Answers an authorized dry run, with success if the application accepts a connection.

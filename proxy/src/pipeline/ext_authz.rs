@@ -25,12 +25,13 @@ use tokio::time::{Instant, timeout_at};
 use tower::BoxError;
 
 use super::changes::{HeaderMutations, MutationKind, with_path_and_query, writable_name};
-use super::context::{Connection, DENIED, DownstreamPeer as PeerKind, Error, Exchange};
+use super::context::{Connection, DownstreamPeer as PeerKind, Error, Exchange};
 use super::forward::OwnRequest;
 use super::route::CalledPort;
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, RequestBody, grpc};
+use crate::observe::flow::DENIED;
 
 /// The maximum size of a service's response body, in bytes.
 const ANSWER_LEN_MAX: usize = 64 * 1024;

@@ -116,6 +116,10 @@ impl RequestRecord {
 
     /// Collects the request's details for the access log and for traces.
     fn collect_details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
+        // The path of a dry run is that of a real call to another cluster, and may hold a secret.
+        if self.is_dry_run {
+            return None;
+        }
         let telemetry = self.connection.plane.telemetry();
         let audited = exchange.audited.take();
         let mut trace = exchange.trace.take();

@@ -40,7 +40,7 @@ impl Cluster {
 #[ignore = "needs openssl"]
 async fn failover_dry_run_reports_the_calls_that_would_fail() {
     let [east, mut west] = with_ingresses("").await;
-    let (mut near, _far, client, _stand_in) = tokio::join!(
+    let (mut near, far, client, _stand_in) = tokio::join!(
         east.run_reviews(""),
         west.run_reviews(""),
         Client::run(&east, "web", 30),
@@ -75,6 +75,9 @@ async fn failover_dry_run_reports_the_calls_that_would_fail() {
     assert_eq!(order().await, 200);
     near.app.kill9().await.expect("it ran");
     assert_eq!(order().await, 403);
+    let log = || far.sidecar.as_ref().expect("it runs").stdout();
+    wait_until("the standby to log the real call", async || log().contains("/orders/1")).await;
+    assert_eq!(log().matches("/orders/1").count(), 1, "a dry run was logged: {}", log());
     near.revive_app(&east).await;
     east.annotate_export("isthmus.dev/share: '99'");
     east.wait_for_rule("us-east share 99").await;

@@ -8,10 +8,7 @@ use http::StatusCode;
 use crate::http::body::BodyError;
 use crate::http::fields::DeliveryStatus;
 use crate::http::head::BadRequest;
-use crate::observe::flow::{BROKEN, NONE, TIMED_OUT};
-
-/// The response flag of requests that a policy or an external authorizer denies.
-pub(crate) const DENIED: &str = "UAEX";
+use crate::observe::flow::{BROKEN, DENIED, NONE, TIMED_OUT};
 
 /// The response flag of requests that overflow a circuit breaker or a connection limit.
 pub(crate) const NO_CAPACITY: &str = "UO";

@@ -13,11 +13,11 @@ use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
 use tokio::time::Instant;
 
-use super::{Connection, ConnectionScope, DENIED, Exchange, ServiceDestination, is_grpc};
+use super::{Connection, ConnectionScope, DRY_RUN_HOST, Exchange, ServiceDestination, is_grpc};
 use crate::http::upgrade::is_connect;
 use crate::http::{Body, RequestBody};
 use crate::observe::examples::ClientCall;
-use crate::observe::flow::{ConnectionEnds, Length, NONE};
+use crate::observe::flow::{ConnectionEnds, DENIED, Length, NONE};
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 use crate::observe::trace::SpanId;
 
@@ -45,7 +45,7 @@ pub(crate) struct RequestRecord {
     /// Whether the response accepts a protocol upgrade.
     pub(crate) is_upgraded: bool,
     pub(crate) is_finished: bool,
-    /// Whether the request is a dry run. Metrics count only refused dry runs.
+    /// Whether the request is a dry run. Metrics count only refused dry runs, and no log, tap or span has any.
     pub(crate) is_dry_run: bool,
 }
 
@@ -124,6 +124,9 @@ impl Connection {
 impl RequestRecord {
     pub(crate) fn new(connection: Arc<Connection>, request: &mut Request<RequestBody>) -> Self {
         let is_connect = is_connect(request);
+        // A prefix check, because this runs for every request and parsing the authority costs more.
+        let is_dry_run = matches!(connection.scope, ConnectionScope::Session(..))
+            && request.uri().authority().is_some_and(|authority| authority.as_str().starts_with(DRY_RUN_HOST));
         Self {
             connection,
             started: Instant::now(),
@@ -139,7 +142,7 @@ impl RequestRecord {
             flag: NONE,
             is_upgraded: false,
             is_finished: false,
-            is_dry_run: false,
+            is_dry_run,
         }
     }
 
