@@ -38,7 +38,7 @@ fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(AuthzA
     let policy = |(number, (action, rules)): (usize, &(AuthzAction, Vec<AuthzRule>))| {
         let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };
         let says = Arc::new(AccessRules { action: action.clone(), rules: rules.clone() });
-        (name, AuthorizationPolicy { selects: vec![selector.clone()], says })
+        (name, AuthorizationPolicy::new(vec![selector.clone()], says))
     };
     let authorizations: OrdMap<_, _> = policies.iter().enumerate().map(policy).collect();
     view.send_modify(|view| *view = Arc::new(View { authorizations, ..View::clone(view) }));

@@ -452,7 +452,7 @@ async fn grpc_follows_routes_and_keeps_its_trailers() {
         );
     }
     let nobody = AccessRules { action: access::AuthzAction::Allow, rules: vec![] };
-    let policy = AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
+    let policy = AuthorizationPolicy::new(vec![Selector::All], Arc::new(nobody));
     let before = workload.view.borrow().clone();
     let authorizations = OrdMap::unit("shop/nobody".to_owned().try_into().expect("valid"), policy);
     workload.view.send_replace(Arc::new(View { authorizations, ..View::clone(&before) }));

@@ -59,9 +59,7 @@ fn name(name: &str) -> NamespacedName {
 /// Has the policies apply at `selector`.
 fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: Vec<AccessRules>, tokens: Vec<JwtRule>) {
     let selects = || vec![selector.clone()];
-    let policy = |(number, says)| {
-        (name(&format!("p{number}")), AuthorizationPolicy { selects: selects(), says: Arc::new(says) })
-    };
+    let policy = |(number, says)| (name(&format!("p{number}")), AuthorizationPolicy::new(selects(), Arc::new(says)));
     let authorizations: OrdMap<_, _> = policies.into_iter().enumerate().map(policy).collect();
     let rules = RequestAuthentication { selects: selects(), rules: tokens.into() };
     let authentications = OrdMap::unit(name("tokens"), rules);

@@ -71,6 +71,7 @@ fn round_trips(view: &View, next: &View) {
     let applied = update.map_or(Ok(view.clone()), |update| apply(view, update)).expect("what was taken once");
     assert_eq!(applied, to);
     assert_eq!((&applied.services, &applied.vips, &applied.coverage), (&next.services, &next.vips, &next.coverage));
+    assert_eq!((&applied.departures, applied.has_current_rules), (&next.departures, next.has_current_rules));
     assert_eq!((&applied.clusters, &applied.roots, &applied.denied), (&next.clusters, &next.roots, &next.denied));
     assert_eq!((&applied.agreement, &applied.control_ports), (&next.agreement, &next.control_ports));
     assert_eq!(applied.authorizations, next.authorizations);

@@ -144,6 +144,8 @@ pub struct View {
     pub agreement: ReplicaFreshness,
     /// The freshness of the local catalog. Set only on gateways.
     pub catalog: CatalogFreshness,
+    /// Whether the rules follow their source, and the broken ones are marked. Only such rules end open calls.
+    pub has_current_rules: bool,
     /// The routes of the ingress in `gateway.yaml`. Set only on gateways.
     pub routes: RouteTable,
     /// The ports of Gateway objects. Set only on gateways.
@@ -206,6 +208,7 @@ impl View {
             coverage,
             agreement: ReplicaFreshness::default(),
             catalog: CatalogFreshness::Current,
+            has_current_rules: false,
             routes: RouteTable::default(),
             ingress_ports: IngressPorts::default(),
             outside: ExternalHosts::default(),

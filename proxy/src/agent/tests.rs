@@ -271,7 +271,7 @@ async fn invalid_roots_are_rejected_and_the_old_ones_kept() {
 async fn a_sidecar_with_policies_refuses_a_gateway_that_would_omit_them() {
     let federation = Federation::new("us-east");
     let nobody = AccessRules { action: AuthzAction::Allow, rules: Vec::new() };
-    let policy = AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
+    let policy = AuthorizationPolicy::new(vec![Selector::All], Arc::new(nobody));
     let named = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded =
         View { authorizations: [(named, policy)].into_iter().collect(), ..full(&federation, &["shop/reviews"]) };

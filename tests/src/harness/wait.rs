@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 /// The timeout after which a wait is considered hung. It is not a performance limit: the slowest wait, a rollout on a
 /// busy Kubernetes node, takes a fraction of it.
@@ -90,6 +90,8 @@ async fn poll<T>(mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
 pub fn pace_clock() {
     tokio::spawn(async {
         let mut ticks = interval(TICK);
+        // A test that advances the clock itself does not wait for the ticks in between.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             std::thread::sleep(TICK);

@@ -22,6 +22,7 @@
 mod caller;
 mod judge;
 
+use std::ops::Not;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -49,6 +50,23 @@ pub struct AuthorizationPolicy {
     pub selects: Vec<Selector>,
     /// The policy's action and rules.
     pub says: Arc<AccessRules>,
+    /// Whether the policy fails closed: it denies more than its manifest says, because that has an error.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_broken: bool,
+}
+
+impl AuthorizationPolicy {
+    /// A policy that is not broken.
+    #[must_use]
+    pub fn new(selects: Vec<Selector>, says: Arc<AccessRules>) -> Self {
+        Self { selects, says, is_broken: false }
+    }
+
+    /// A broken policy that denies every call, in place of policies that cannot be applied.
+    #[must_use]
+    pub fn deny_all(selects: Vec<Selector>) -> Self {
+        Self { selects, says: Arc::new(AccessRules::deny_all()), is_broken: true }
+    }
 }
 
 /// The action for requests that match.
@@ -226,6 +244,12 @@ impl<T> ValueMatch<T> {
 pub struct PolicyTooLarge(pub usize);
 
 impl AccessRules {
+    /// Rules that deny every call, whatever other policies allow.
+    #[must_use]
+    pub fn deny_all() -> Self {
+        Self { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] }
+    }
+
     /// Checks the policy's size against [`SIZE_MAX`].
     ///
     /// # Errors

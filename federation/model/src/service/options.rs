@@ -78,6 +78,9 @@ pub struct LocalOptions {
     /// The limit on the HTTP requests that each local instance gets at once.
     #[serde(skip_serializing_if = "ConcurrencyLimit::is_adaptive")]
     pub concurrency_limit: ConcurrencyLimit,
+    /// Whether the export's `export-to` lacks entries of its manifest, because they are invalid.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub has_broken_export_to: bool,
 }
 
 /// The limit on the HTTP requests that an instance gets at once, which protects it from overload.

@@ -101,6 +101,7 @@ impl ViewSources {
             clusters,
             agreement: self.agreement.clone(),
             catalog: self.catalog.freshness,
+            has_current_rules: self.catalog.freshness.is_current(),
             routes: self.ingress_routes(),
             ingress_ports: super::ingress::ingress_ports(&self.catalog),
             outside,

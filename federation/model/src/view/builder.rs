@@ -102,6 +102,7 @@ impl<'a> SourcesChange<'a> {
             clusters: self.current_clusters(),
             agreement: self.now.agreement.clone(),
             catalog: self.now.catalog.freshness,
+            has_current_rules: self.now.catalog.freshness.is_current(),
             is_evacuated: self.now.is_evacuated(),
             draining: registry.draining_since(&site.cluster),
             ..self.view.clone()

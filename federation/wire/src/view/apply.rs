@@ -67,6 +67,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         denied,
         departures: decode_or_keep(update.roots.as_ref(), decode::departures, &view.departures)?,
         epoch,
+        has_current_rules: update.has_current_rules.unwrap_or(view.has_current_rules),
         clusters,
         services,
         vips,

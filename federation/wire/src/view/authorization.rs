@@ -73,8 +73,7 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     if policies.len() > AUTHORIZATIONS_MAX {
         // Send one deny-all policy instead: the sidecar would refuse the oversized message, and so miss later deny
         // policies.
-        let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] });
-        let deny_all = AuthorizationPolicy { selects: vec![Selector::All], says };
+        let deny_all = AuthorizationPolicy::deny_all(vec![Selector::All]);
         policies = policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect();
     }
     policies
@@ -85,9 +84,10 @@ fn applicable_policies<'a>(
     asked: &'a Asked,
 ) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
     let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
-    full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says })| {
+    full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says, is_broken })| {
         let selects = asked.sidecar_selectors(full, selects);
-        (!selects.is_empty() && is_known(says)).then(|| (name, AuthorizationPolicy { selects, says: says.clone() }))
+        let applies = !selects.is_empty() && is_known(says);
+        applies.then(|| (name, AuthorizationPolicy { selects, says: says.clone(), is_broken: *is_broken }))
     })
 }
 
@@ -116,6 +116,7 @@ fn policy_of(name: &NamespacedName, policy: &AuthorizationPolicy) -> control::Au
         rules: policy.says.rules.iter().map(rule).collect(),
         authorizer,
         scopes: scopes::encode(&policy.selects),
+        is_broken: policy.is_broken,
     }
 }
 
@@ -207,7 +208,8 @@ pub(super) fn decode(message: &control::Authorizations) -> Result<Authorizations
     for record in &message.policies {
         let says = Arc::new(ruleset(record)?);
         let name = name("authorizations.name", &record.namespace, &record.name)?;
-        let policy = AuthorizationPolicy { selects: scopes::decode(&record.scopes)?, says };
+        let policy =
+            AuthorizationPolicy { selects: scopes::decode(&record.scopes)?, says, is_broken: record.is_broken };
         if authorizations.insert(name, policy).is_some() {
             return Err(WireError::Duplicate { field: "authorizations.name", value: record.name.clone() });
         }

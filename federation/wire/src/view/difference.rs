@@ -92,6 +92,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         denied: full.denied.clone(),
         departures: full.departures.clone(),
         epoch: full.epoch,
+        has_current_rules: full.has_current_rules,
         control_ports: full.control_ports.clone(),
         clusters: full.clusters.clone(),
         services,
@@ -218,6 +219,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         forwarders,
         authentications,
         plugins,
+        has_current_rules,
         // `roots_changed`, `changed` and `absent` compare these. The epoch is sent with the roots.
         roots: _,
         denied: _,
@@ -266,6 +268,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         unimported: (from.unimported != *unimported)
             .then(|| Box::new(control::Unimported { services: unimported.keys().map(ToString::to_string).collect() })),
         forwarders: (from.forwarders != *forwarders).then(|| Box::new(authorization::encode_forwarders(forwarders))),
+        has_current_rules: (from.has_current_rules != *has_current_rules).then_some(*has_current_rules),
     };
     (update != control::Update::default()).then_some(control::Update { generation: *generation, ..update })
 }

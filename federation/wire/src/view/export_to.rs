@@ -59,5 +59,5 @@ fn deny_policy(full: &View, service: &Service) -> Option<(NamespacedName, Author
         name: format!("export-to-for-old-sidecars/{}", service.name.name),
     };
     let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![rule] });
-    Some((name, AuthorizationPolicy { selects: vec![Selector::All], says }))
+    Some((name, AuthorizationPolicy::new(vec![Selector::All], says)))
 }

@@ -13,7 +13,7 @@ use crate::field;
 /// Returns a message in which only the options are set.
 pub(super) fn encode(options: &ServiceOptions) -> control::Service {
     let ServiceOptions { local, has_session_affinity, preference, has_brownout_failover, may_have_standby } = options;
-    let LocalOptions { fails_over, tunnels, concurrency_limit } = local;
+    let LocalOptions { fails_over, tunnels, concurrency_limit, has_broken_export_to } = local;
     let TunnelRules { http_only, is_forward_proxy, closes_connections } =
         tunnels.as_deref().cloned().unwrap_or_default();
 
@@ -23,6 +23,7 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
         is_forward_proxy,
         closes_connections,
         concurrency_limit: encode_concurrency_limit(*concurrency_limit),
+        has_broken_export_to: *has_broken_export_to,
         has_session_affinity: *has_session_affinity,
         preference: encode_preference(*preference).into(),
         has_brownout_failover: *has_brownout_failover,
@@ -37,6 +38,7 @@ pub(super) fn decode(record: &control::Service) -> Result<ServiceOptions, WireEr
             fails_over: record.fails_over,
             tunnels: decode_tunnel_rules(record)?,
             concurrency_limit: decode_concurrency_limit(record.concurrency_limit),
+            has_broken_export_to: record.has_broken_export_to,
         },
         has_session_affinity: record.has_session_affinity,
         preference: decode_preference(record.preference),
@@ -108,6 +110,7 @@ mod tests {
         |options| tunnel_rules(options).http_only = BTreeSet::from([80]),
         |options| tunnel_rules(options).is_forward_proxy = true,
         |options| tunnel_rules(options).closes_connections = true,
+        |options| options.local.has_broken_export_to = true,
         |options| options.has_session_affinity = true,
         |options| options.preference = Preference::Node,
         |options| options.has_brownout_failover = false,
@@ -170,6 +173,7 @@ mod tests {
                 fails_over: true,
                 tunnels: Some(Arc::new(tunnels)),
                 concurrency_limit: ConcurrencyLimit::Off,
+                ..LocalOptions::default()
             },
             has_session_affinity: true,
             preference: Preference::Node,

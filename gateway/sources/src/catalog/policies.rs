@@ -1,6 +1,6 @@
 //! The access policies, token rules, `Sidecar`, `Telemetry` and `WasmPlugin` objects of a catalog, each with its scope.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -64,8 +64,9 @@ impl ClusterPolicies<'_> {
         let waypoints = workloads.waypoints(self.authorization.iter().map(|(key, one)| (&key.namespace, &one.target)));
         let mut scope =
             |key: &ObjectKey, target: &PolicySelector| workloads.access_selectors_for(key, target, &waypoints, errors);
-        let authorizations = self.authorization.iter().map(|(key, PolicyRecord { target, says })| {
-            (key.namespaced(), AuthorizationPolicy { selects: scope(key, target), says: Arc::new(says.clone()) })
+        let authorizations = self.authorization.iter().map(|(key, PolicyRecord { target, says, is_broken })| {
+            let says = Arc::new(says.clone());
+            (key.namespaced(), AuthorizationPolicy { selects: scope(key, target), says, is_broken: *is_broken })
         });
         catalog.authorizations = authorizations.chain(mutual_tls).collect();
         let authentications = self.tokens.iter().map(|(key, TokenRecord { target, rules })| {
@@ -143,6 +144,8 @@ impl ClusterPolicies<'_> {
             let target = PolicySelector { pods: Some(record.selector.clone()), ..PolicySelector::default() };
             scopes.push((*key, *record, workloads.selectors_for(key, &target, errors)));
         }
+        let broken = self.peers.iter().filter(|(_, record)| record.is_broken);
+        let broken_namespaces: BTreeSet<_> = broken.map(|(key, _)| &key.namespace).collect();
         let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
             let says = record.access_rules(self.inherited_mode(key, record))?;
@@ -158,7 +161,9 @@ impl ClusterPolicies<'_> {
             let without = |wider: &Selector| Selector::Without(Box::new(wider.clone()), narrower.clone());
             let selects = if narrower.is_empty() { selects.clone() } else { selects.iter().map(without).collect() };
             let name = NamespacedName { namespace: key.namespace.clone(), name: policy_name(&key.name) };
-            Some((name, AuthorizationPolicy { selects, says: Arc::new(says) }))
+            // The mode may be inherited from a broken policy.
+            let is_broken = broken_namespaces.iter().any(|broken| is_root(broken) || **broken == key.namespace);
+            Some((name, AuthorizationPolicy { selects, says: Arc::new(says), is_broken }))
         });
         policies.collect()
     }

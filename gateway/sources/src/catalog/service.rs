@@ -13,7 +13,9 @@ use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, Labels};
-use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalService, ServicePort, ServiceSettings};
+use isthmus_model::service::{
+    ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalOptions, LocalService, ServicePort, ServiceSettings,
+};
 
 use super::istio::PeerAuthentications;
 use super::scope::has_all;
@@ -125,7 +127,10 @@ impl ServiceObjects<'_> {
             cluster_ips: record.cluster_ips.clone(),
             settings: self.settings(record, mismatches),
             hostnames,
-            options: record.options.clone(),
+            options: LocalOptions {
+                has_broken_export_to: self.export.is_some_and(|(_, export)| export.has_broken_export_to),
+                ..record.options.clone()
+            },
             health: record.health.clone(),
         })
     }

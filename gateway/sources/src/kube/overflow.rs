@@ -4,10 +4,9 @@
 //! therefore show that a namespace is complete again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction, AuthzRule};
+use isthmus_model::rules::authorization::AuthorizationPolicy;
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::is_root;
 
@@ -60,10 +59,9 @@ impl NamespaceOverflow {
                 true => vec![Selector::All, Selector::Ingress],
                 false => own.chain([Selector::Namespace(namespace.clone())]).collect(),
             };
-            let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] });
             (
                 NamespacedName { namespace: namespace.clone(), name: DENY_ALL_POLICY_NAME.to_owned() },
-                AuthorizationPolicy { selects, says },
+                AuthorizationPolicy::deny_all(selects),
             )
         };
         self.incomplete_namespaces()

@@ -9,7 +9,7 @@ mod rule;
 use std::sync::Arc;
 
 use isthmus_model::name::Label;
-use isthmus_model::rules::authorization::{AccessRules, AuthzAction, AuthzRule};
+use isthmus_model::rules::authorization::{AccessRules, AuthzAction};
 use rule::{RuleReader, RuleSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -49,12 +49,14 @@ struct AuthzProviderRef {
 pub(crate) struct PolicyRecord {
     pub(crate) target: PolicySelector,
     pub(crate) says: AccessRules,
+    /// Whether the rules deny more than the manifest says, because that has an error.
+    pub(crate) is_broken: bool,
 }
 
 impl PolicyRecord {
     /// Returns the fallback for an invalid policy, which denies all requests.
     pub(crate) fn fail_closed(target: PolicySelector) -> Self {
-        Self { target, says: deny_all() }
+        Self { target, says: AccessRules::deny_all(), is_broken: true }
     }
 }
 
@@ -68,11 +70,6 @@ fn is_dry_run(annotations: &Value) -> bool {
 /// Whether a policy protects nothing, even if it is valid.
 pub(super) fn only_logs(manifest: &Value) -> bool {
     manifest["spec"]["action"] == "AUDIT" || is_dry_run(&manifest["metadata"]["annotations"])
-}
-
-/// Returns rules that deny every request, whatever other policies allow.
-fn deny_all() -> AccessRules {
-    AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] }
 }
 
 /// Reads a policy.
@@ -89,6 +86,7 @@ pub(crate) fn convert(
     let Spec { selector, target_refs, target_ref, action, provider, rules } = manifest.spec.unwrap_or_default();
     let target =
         PolicySelector::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
+    let mut lacks_provider = false;
     let (action, rules) = match action.as_deref() {
         None | Some("ALLOW") if is_dry_run => (AuthzAction::DryAllow, rules),
         Some("DENY") if is_dry_run => (AuthzAction::DryDeny, rules),
@@ -100,7 +98,8 @@ pub(crate) fn convert(
         Some("CUSTOM") => {
             let name = provider.map(|provider| provider.name).unwrap_or_default();
             let action = options.providers.get(&name).map(|authorizer| AuthzAction::Custom(Arc::clone(authorizer)));
-            if action.is_none() {
+            lacks_provider = action.is_none();
+            if lacks_provider {
                 let reason = format!(
                     "the gateway's extensionProviders have no provider {name:?}: requests that match the rules are denied"
                 );
@@ -112,13 +111,13 @@ pub(crate) fn convert(
         Some(other) => {
             let reason = format!("action {other:?} is not known: nobody may call; use ALLOW, DENY, CUSTOM or AUDIT");
             warnings.push(FieldError::about(other, reason));
-            return Ok(PolicyRecord { target, says: deny_all() });
+            return Ok(PolicyRecord::fail_closed(target));
         }
     };
-    let mut reader = RuleReader { allows: action.is_allow(), namespace, options, warnings };
+    let mut reader = RuleReader { allows: action.is_allow(), namespace, options, warnings, has_failed_closed: false };
     let says = AccessRules { action, rules: rules.into_iter().filter_map(|rule| reader.read_rule(rule)).collect() };
     says.check_size().map_err(|error| FieldError::about("rules", error.to_string()))?;
-    Ok(PolicyRecord { target, says })
+    Ok(PolicyRecord { target, says, is_broken: lacks_provider || reader.has_failed_closed })
 }
 
 #[cfg(test)]

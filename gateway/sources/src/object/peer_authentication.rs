@@ -53,12 +53,14 @@ pub(crate) struct PeerAuthenticationRecord {
     pub(crate) selector: LabelSelector,
     pub(crate) mode: MtlsModeSpec,
     pub(crate) ports: BTreeMap<u16, MtlsModeSpec>,
+    /// Whether this is the fallback for an invalid policy.
+    pub(crate) is_broken: bool,
 }
 
 impl PeerAuthenticationRecord {
     /// Returns the fallback for an invalid policy, which requires mutual TLS.
     pub(crate) fn closed(selector: LabelSelector) -> Self {
-        Self { selector, mode: MtlsModeSpec::Strict, ports: BTreeMap::new() }
+        Self { selector, mode: MtlsModeSpec::Strict, ports: BTreeMap::new(), is_broken: true }
     }
 
     /// Returns the rules that deny callers without an identity, if any port is strict. `wider` is the mode of the wider
@@ -125,7 +127,7 @@ pub(crate) fn convert(
         warnings.push(FieldError::about("portLevelMtls", reason));
         ports.retain(|_, mode| *mode == MtlsModeSpec::Strict);
     }
-    Ok(PeerAuthenticationRecord { selector, mode: whole, ports })
+    Ok(PeerAuthenticationRecord { selector, mode: whole, ports, is_broken: false })
 }
 
 #[cfg(test)]

@@ -117,7 +117,8 @@ pub(crate) fn convert(
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
     let tunnels = tunnel_rules(given, &ports, annotations, warnings);
-    let options = LocalOptions { fails_over, tunnels, concurrency_limit: concurrency_limit(annotations, warnings) };
+    let concurrency_limit = concurrency_limit(annotations, warnings);
+    let options = LocalOptions { fails_over, tunnels, concurrency_limit, ..LocalOptions::default() };
     Ok(ServiceRecord {
         ports,
         targets: targets(spec),

@@ -49,6 +49,8 @@ pub(crate) struct ExportRecord {
     pub(crate) claim: Option<TrafficClaim>,
     pub(crate) has_cluster_name: bool,
     pub(crate) export_to: Option<Arc<ExportTo>>,
+    /// Whether `export_to` lacks entries of the manifest.
+    pub(crate) has_broken_export_to: bool,
 }
 
 impl ExportRecord {
@@ -57,8 +59,8 @@ impl ExportRecord {
     pub(super) fn fallback(manifest: &Value) -> Option<Self> {
         let stated = |name: &str| manifest["metadata"]["annotations"].get(name);
         let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| TrafficClaim::Share(0));
-        let export_to = stated(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, &mut Vec::new()));
-        Some(Self { claim, export_to, ..Self::default() }).filter(|record| *record != Self::default())
+        let callers = stated(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, &mut Vec::new()));
+        Some(Self { claim, ..callers.unwrap_or_default() }).filter(|record| *record != Self::default())
     }
 }
 
@@ -79,10 +81,10 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         let reason = format!("{CLUSTER_NAME_ANNOTATION}: {text:?} is not supported: write \"true\" or \"false\"");
         text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
     });
-    let export_to = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
+    let callers = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
     let standby_after = text(ServiceSettings::STANDBY_AFTER).and_then(|text| read_standby_after(&text, warnings));
     let annotations = standby_after.into_iter().collect();
-    let steering = ExportRecord { annotations, claim, has_cluster_name, export_to, ..ExportRecord::default() };
+    let steering = ExportRecord { annotations, claim, has_cluster_name, ..callers.unwrap_or_default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
     let mut annotations = texts("exportedAnnotations", exported_annotations, warnings);
@@ -113,9 +115,9 @@ fn read_standby_after(text: &str, warnings: &mut Vec<FieldError>) -> Option<(Str
     }
 }
 
-/// Parses the `export-to` list of clusters. An invalid entry is skipped with a warning, because an error would keep the
-/// previous, wider list in effect.
-fn read_export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
+/// Parses the `export-to` list of clusters into a record that has nothing else. An invalid entry is skipped with a
+/// warning, because an error would keep the previous, wider list in effect.
+fn read_export_to(value: &Value, warnings: &mut Vec<FieldError>) -> ExportRecord {
     let mut warn = |reason: String| {
         // `path` locates the field in a short-form service.
         let path = vec!["export_to".to_owned()];
@@ -126,18 +128,23 @@ fn read_export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo
     let texts: Vec<String> = items.map(|item| item.as_str().map_or_else(|| item.to_string(), str::to_owned)).collect();
     let mut entries = texts.iter().flat_map(|text| text.split(',')).flat_map(str::split_whitespace);
     let mut list = ExportTo::default();
+    let mut is_broken = false;
     for entry in entries.by_ref().take(EXPORT_TO_MAX) {
         match entry.parse() {
             Ok(pattern) => drop(list.0.insert(pattern)),
-            Err(_) => warn(format!("{entry:?} matches no cluster: write a cluster name, or a prefix such as shop-*")),
+            Err(_) => {
+                is_broken = true;
+                warn(format!("{entry:?} matches no cluster: write a cluster name, or a prefix such as shop-*"));
+            }
         }
     }
     if entries.next().is_some() {
+        is_broken = true;
         warn(format!("only the first {EXPORT_TO_MAX} entries are used: use prefixes"));
     } else if list.0.is_empty() {
         warn("no other cluster may call the service: list some, or write * for all".to_owned());
     }
-    Arc::new(list)
+    ExportRecord { export_to: Some(Arc::new(list)), has_broken_export_to: is_broken, ..ExportRecord::default() }
 }
 
 /// Reads a percentage with one decimal at most: `10`, `10%`, `0.5`.

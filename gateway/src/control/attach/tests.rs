@@ -212,7 +212,7 @@ async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
     };
     let full = View::clone(&knowing(&[1], 1)).with_services([service]);
     let nobody = AccessRules { action: authorization::AuthzAction::Allow, rules: Vec::new() };
-    let policy = authorization::AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
+    let policy = authorization::AuthorizationPolicy::new(vec![Selector::All], Arc::new(nobody));
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded = View { authorizations: [(name, policy)].into_iter().collect(), ..full.clone() };
     let received = async |served: &TestServer, rules_form: u32| {

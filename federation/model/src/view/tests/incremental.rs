@@ -211,9 +211,7 @@ impl World {
                 let name = NamespacedName { namespace: name(number).namespace, name: format!("p{number}") };
                 let says = Arc::new(AccessRules { action: AuthzAction::Allow, rules: Vec::new() });
                 match guards {
-                    true => drop(
-                        self.catalog.authorizations.insert(name, AuthorizationPolicy { selects: Vec::new(), says }),
-                    ),
+                    true => drop(self.catalog.authorizations.insert(name, AuthorizationPolicy::new(Vec::new(), says))),
                     false => drop(self.catalog.authorizations.remove(&name)),
                 }
             }
@@ -355,7 +353,7 @@ fn a_policy_applies_to_the_workloads_that_it_selects() {
     {
         let name = NamespacedName { namespace: "shop".parse().expect("a label"), name: format!("p{number}") };
         let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: Vec::new() });
-        view.authorizations.insert(name, AuthorizationPolicy { selects: vec![selector], says });
+        view.authorizations.insert(name, AuthorizationPolicy::new(vec![selector], says));
     }
     let about = |text, host| {
         let name = workload(text);

@@ -90,7 +90,7 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     let selector =
         (prop_oneof![selector, at_ports], waypoint).prop_map(|(selector, waypoint)| selector.with_waypoint(waypoint));
     let policy = (vec(selector, 1..3), action, vec(rule, 0..2)).prop_map(|(selects, action, rules)| {
-        AuthorizationPolicy { selects, says: Arc::new(AccessRules { action, rules }) }
+        AuthorizationPolicy::new(selects, Arc::new(AccessRules { action, rules }))
     });
     let name = |number| NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}.x") };
     btree_map((0..4_u8).prop_map(name), policy, 0..4).prop_map(|policies| policies.into_iter().collect())
@@ -159,7 +159,7 @@ fn guarded() -> View {
     full.insert(Arc::new(Service { endpoints: Arc::from([endpoint(1), endpoint(2)]), ..service }));
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let says = Arc::new(AccessRules { action: AuthzAction::Allow, rules: Vec::new() });
-    full.authorizations.insert(name, AuthorizationPolicy { selects: std::vec![Selector::All], says });
+    full.authorizations.insert(name, AuthorizationPolicy::new(std::vec![Selector::All], says));
     full
 }
 
@@ -271,7 +271,7 @@ fn a_service_of_another_namespace_cannot_claim_an_address() {
         let endpoints = [own, database].map(endpoint).into();
         full.insert(Arc::new(Service { name: name.clone(), vip: None, endpoints, ..any }));
         let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: std::vec![AuthzRule::default()] });
-        let policy = AuthorizationPolicy { selects: std::vec![Selector::Service(name.clone())], says };
+        let policy = AuthorizationPolicy::new(std::vec![Selector::Service(name.clone())], says);
         full.authorizations.insert("other/deny".to_owned().try_into().expect("valid"), policy);
         let workload = Some("shop/reviews".parse().expect("valid"));
         let mut asked = Asked { own_address: Some(own), workload, rules_form: FORM, ..Asked::default() };

@@ -103,6 +103,8 @@ pub(super) struct RuleReader<'a> {
     pub(super) namespace: &'a Label,
     pub(super) options: &'a ReadOptions,
     pub(super) warnings: &'a mut Vec<FieldError>,
+    /// Whether a condition or a value was invalid or unsupported.
+    pub(super) has_failed_closed: bool,
 }
 
 impl RuleReader<'_> {
@@ -269,6 +271,7 @@ impl RuleReader<'_> {
             true => ("what it would allow is not allowed", Err(Never)),
             false => ("the policy denies as if it always held", Ok(())),
         };
+        self.has_failed_closed = true;
         self.warnings.push(FieldError::about(about, format!("{what} is not supported: {outcome}")));
         matches
     }
@@ -287,6 +290,7 @@ impl RuleReader<'_> {
                 if let Err(error) = &value {
                     all_known = false;
                     let outcome = if self.allows { "allows nothing" } else { "denies as if it matched everything" };
+                    self.has_failed_closed = true;
                     self.warnings.push(FieldError::about(text, format!("{error}: the condition {outcome}")));
                 }
                 value.ok()

@@ -1,6 +1,8 @@
 use std::time::Duration;
 
-use isthmus_model::rules::authorization::{AuthzAttribute, AuthzCondition, AuthzOperation, AuthzSource, ValueMatch};
+use isthmus_model::rules::authorization::{
+    AuthzAttribute, AuthzCondition, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
+};
 use isthmus_model::rules::http::authorizer::{CheckProtocol, ExternalAuthorizer};
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
@@ -34,6 +36,21 @@ fn read(spec: Value) -> (PolicyRecord, usize) {
 fn rules(action: &str, rules: Value) -> (Vec<AuthzRule>, usize) {
     let (record, warnings) = read(json!({"action": action, "rules": rules}));
     (record.says.rules, warnings)
+}
+
+#[test]
+fn only_a_policy_that_fails_closed_is_broken() {
+    for (spec, is_broken) in [
+        (json!({"action": "DENY", "rules": [{}]}), false),
+        (json!({"rules": [{"from": [{"source": {"principals": ["other.domain/ns/shop/sa/web"]}}]}]}), false),
+        (json!({"action": "CUSTOM", "provider": {"name": "checker"}}), false),
+        (json!({"action": "CUSTOM", "provider": {"name": "chekcer"}}), true),
+        (json!({"action": "ALOW"}), true),
+        (json!({"rules": [{"from": [{"source": {"namespace": ["shop"]}}]}]}), true),
+        (json!({"action": "DENY", "rules": [{"from": [{"source": {"ipBlocks": ["10.0.0/8/"]}}]}]}), true),
+    ] {
+        assert_eq!(read(spec.clone()).0.is_broken, is_broken, "{spec}");
+    }
 }
 
 #[test]
