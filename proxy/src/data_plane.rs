@@ -10,6 +10,7 @@ use http::HeaderValue;
 use ipnet::IpNet;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::decision::plan::{Lookup, LookupKey, why_no_instance};
+use isthmus_model::decision::reauthorization::changes_access;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
@@ -78,6 +79,8 @@ pub struct DataPlane(Arc<DataPlaneState>);
 
 struct DataPlaneState {
     view: watch::Receiver<Arc<View>>,
+    /// Signals each view that may forbid an open call.
+    access_changes: watch::Sender<()>,
     demand: Option<LookupSender>,
     /// The agent, in a sidecar.
     agent: Option<AgentHandle>,
@@ -186,6 +189,7 @@ impl DataPlane {
         let federated_limits = agent.as_ref().map(|agent| agent.limits.clone()).unwrap_or_default();
         let shared = DataPlaneState {
             view,
+            access_changes: watch::Sender::default(),
             demand,
             agent,
             identity,
@@ -250,6 +254,17 @@ impl DataPlane {
     #[must_use]
     pub fn watch_view(&self) -> watch::Receiver<Arc<View>> {
         self.0.view.clone()
+    }
+
+    /// Subscribes to the later changes of the view that may forbid an open call.
+    pub(crate) fn watch_access(&self) -> watch::Receiver<()> {
+        self.0.access_changes.subscribe()
+    }
+
+    /// Whether this is a sidecar to which no gateway sends changes.
+    pub(crate) fn is_detached(&self) -> bool {
+        let state = self.0.agent.as_ref().map(|agent| agent.state.borrow().clone());
+        state.is_some_and(|state| state.gateway.is_none() || state.awaits_first_update())
     }
 
     /// This process's identity, as a server and as a client.
@@ -456,7 +471,7 @@ impl DataPlane {
 }
 
 /// Notifies the balancer of service changes, so that failback timers also run while there are no calls. In a sidecar,
-/// also updates the known neighbouring pods.
+/// also updates the known neighbouring pods. Wakes the open calls if their rules have changed.
 async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
     let mut before = view.borrow_and_update().clone();
     while view.changed().await.is_ok() {
@@ -465,6 +480,9 @@ async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Wea
         plane.balancer.record_view_changes(&before, &after, Instant::now());
         if plane.agent.is_some() {
             plane.neighbours.record_view_changes(&before, &after);
+        }
+        if changes_access(&before, &after) {
+            plane.access_changes.send_replace(());
         }
         before = after;
     }

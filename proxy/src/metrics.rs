@@ -218,6 +218,8 @@ pub struct Metrics {
     pub sessions_moved: Counter,
     /// Handshakes that failed, in either direction.
     pub handshakes_failed: Family<ReasonLabels, Counter>,
+    /// Open connections and streams that were ended because the rules no longer allow them.
+    pub forbidden_calls_ended: Counter,
     /// Connections refused before any byte was read.
     pub refused: Family<ReasonLabels, Counter>,
     /// Open connections of the listeners.
@@ -270,6 +272,7 @@ impl Metrics {
             redirection_lost: Gauge::default(),
             sessions_moved: Counter::default(),
             handshakes_failed: Family::default(),
+            forbidden_calls_ended: Counter::default(),
             refused: Family::default(),
             connections: Family::default(),
             passthrough: Counter::default(),
@@ -298,6 +301,8 @@ impl Metrics {
         registry.register("sessions_moved", help, metrics.sessions_moved.clone());
         let help = "TLS handshakes that failed";
         registry.register("handshakes_failed", help, metrics.handshakes_failed.clone());
+        let help = "Open connections and streams that were ended because the rules no longer allow them";
+        registry.register("forbidden_calls_ended", help, metrics.forbidden_calls_ended.clone());
         registry.register("connections_refused", "Connections refused", metrics.refused.clone());
         registry.register("connections", "Open connections", metrics.connections.clone());
         let help = "Bytes passed through unopened";

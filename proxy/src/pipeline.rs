@@ -53,7 +53,7 @@ pub(crate) mod tunnel;
 
 use std::sync::Arc;
 
-use authorize::LocalEndpoints;
+use authorize::{AccessChanges, LocalEndpoints, OpenCall};
 use context::{Connection, ConnectionScope, Error, Exchange, RequestRecord, is_grpc};
 use ext_authz::{ExtAuthzDecision, finish_authorization};
 use filter::OriginalUrl;
@@ -118,15 +118,16 @@ async fn run_stages(
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
+    let mut call = None;
     let served = match &connection.scope {
         ConnectionScope::Authority | ConnectionScope::Redirected(_) | ConnectionScope::Port(..) => {
             serve_outbound(connection, exchange, record).await
         }
         ConnectionScope::Routes(ingress) => {
-            Box::pin(ingress::serve_ingress(connection, ingress, exchange, record)).await
+            Box::pin(ingress::serve_ingress(connection, ingress, exchange, record, &mut call)).await
         }
         ConnectionScope::Session(..) | ConnectionScope::Application(_) => {
-            serve_inbound(connection, exchange, record).await
+            serve_inbound(connection, exchange, record, &mut call).await
         }
     };
     let mut response = match exchange.extensions.take() {
@@ -139,7 +140,11 @@ async fn run_stages(
         let held = (connection.permit.clone(), permit.clone());
         let until =
             CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.wait_for_departure() };
+        let until = until.or_abort(call.take_if(|_| record.is_upgraded).map(OpenCall::into_abort));
         response = upgrade.respond_and_tunnel(response, &connection.life, until, held);
+    }
+    if let Some(call) = call {
+        response = response.map(|body| call.watch_body(body));
     }
     Ok(match permit {
         Some(permit) => response.map(|body| body.hold_until_end(permit)),
@@ -187,11 +192,13 @@ async fn serve_outbound(
     apply_rule(connection, matched, port, Some(&destination), exchange, record).await
 }
 
-/// Authorizes an inbound request and forwards it to the local application.
+/// Authorizes an inbound request and forwards it to the local application. Leaves the call in `open_call`, so that its
+/// response can be ended.
 async fn serve_inbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     record: &mut RequestRecord,
+    open_call: &mut Option<OpenCall>,
 ) -> Result<Response<Body>, Error> {
     if record.is_dry_run {
         dry_run::restore_authority(&connection.scope, &mut exchange.request)?;
@@ -206,10 +213,12 @@ async fn serve_inbound(
     if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Authorization).await? {
         return Ok(reply);
     }
+    let changes = AccessChanges::subscribe(connection);
     let endpoints = authorize_landing(connection, exchange, record)?;
     if record.is_dry_run {
         return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
+    let call = open_call.insert(OpenCall::of_inbound_request(connection, changes, &endpoints, exchange));
     let LocalEndpoints { addresses, protocol, tls, pooling, istio, service, permitted } = endpoints;
     let servers = ForwardTarget {
         addresses: &addresses,
@@ -218,11 +227,12 @@ async fn serve_inbound(
         pooling,
         istio: Some(&istio),
         service: service.as_deref(),
+        call: None,
     };
     if exchange.is_connect {
         let istio = |address| servers.istio_pool(&connection.plane, address);
         let tcp = TcpSettings { keepalive: pooling.keepalive, idle_timeout: None };
-        let server = tunnel::TunnelTarget { addresses: &addresses, protocol, tls: &istio, tcp };
+        let server = tunnel::TunnelTarget { addresses: &addresses, protocol, tls: &istio, tcp, call: open_call.take() };
         return Box::pin(tunnel::connect_to_address(connection, server, exchange, record.workload_pair())).await;
     }
     record.set_application(addresses[0]);
@@ -246,7 +256,9 @@ async fn serve_inbound(
         ConnectionScope::Session(session, _) => session.host.clone(),
         _ => addresses[0].to_string(),
     };
-    let mut response = Box::pin(forward::to_application(connection, &servers, exchange, &host)).await?;
+    let servers = ForwardTarget { call: Some(call), ..servers };
+    let responding = Box::pin(forward::to_application(connection, &servers, exchange, &host));
+    let mut response = call.await_response(responding).await?;
     ext_authz::append_headers(response.headers_mut(), &added);
     Ok(response)
 }

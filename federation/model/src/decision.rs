@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`], [`overload`] |
+//! | the end of a call that is open | [`reauthorization`] |
 //! | the roles of gateways | [`voters`], [`export_writer`] |
 //! | the peers that a gateway watches, and the paths to them | [`watches`], [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
@@ -19,6 +20,7 @@ pub mod overload;
 pub mod paths;
 pub mod plan;
 pub mod quota;
+pub mod reauthorization;
 pub mod survival;
 pub mod voters;
 pub mod watches;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -21,7 +22,7 @@ use super::idle::{BodyIdleHandle, IdleTimer};
 use super::interim::Interims;
 use super::replay::AttemptBody;
 use super::{grpc, h1, h2};
-use crate::observe::flow::{BROKEN, RequestFlow, TIMED_OUT};
+use crate::observe::flow::{BROKEN, DENIED, RequestFlow, TIMED_OUT};
 
 /// Why a body did not end properly.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +33,27 @@ pub enum BodyError {
     /// The idle timeout or the route's timeout expired.
     #[error("the rest of the body did not arrive in time")]
     Idle,
+    /// The rules no longer allow the call.
+    #[error("the call is no longer allowed")]
+    Forbidden,
 }
+
+/// The HTTP/2 error code for [`BodyError::Forbidden`]. gRPC clients report it as `PERMISSION_DENIED`.
+pub(super) const FORBIDDEN_RESET: ::h2::Reason = ::h2::Reason::INADEQUATE_SECURITY;
 
 impl BodyError {
     /// Whether the sender's connection failed. Otherwise the sender has reset one stream, or was too slow.
     pub(crate) fn is_connection_loss(&self) -> bool {
         matches!(self, Self::Broken(cause) if !cause.downcast_ref::<::h2::Error>().is_some_and(::h2::Error::is_reset))
+    }
+
+    /// Whether this proxy or the sender has ended the body because the call is no longer allowed.
+    pub(crate) fn is_forbidden(&self) -> bool {
+        match self {
+            Self::Broken(cause) => cause.downcast_ref().and_then(::h2::Error::reason) == Some(FORBIDDEN_RESET),
+            Self::Idle => false,
+            Self::Forbidden => true,
+        }
     }
 }
 
@@ -116,6 +132,7 @@ pub struct Body {
     side: Option<Box<BodyIdleHandle>>,
     held: Option<Box<dyn BodyGuard>>,
     deadline: Option<Box<BodyDeadline>>,
+    forbidden: Option<BoxFuture<'static, ()>>,
     flow: Option<Box<RequestFlow>>,
     interims: Option<Interims>,
 }
@@ -168,6 +185,12 @@ impl Body {
     #[must_use]
     pub(crate) fn until(self, deadline: BodyDeadline) -> Self {
         Self { deadline: Some(Box::new(deadline)), ..self }
+    }
+
+    /// Fails when `forbidden` completes.
+    #[must_use]
+    pub(crate) fn until_forbidden(self, forbidden: BoxFuture<'static, ()>) -> Self {
+        Self { forbidden: Some(forbidden), ..self }
     }
 
     /// Records the response in `flow` when the body ends.
@@ -262,7 +285,7 @@ impl BodyContent {
 
 impl From<BodyContent> for Body {
     fn from(content: BodyContent) -> Self {
-        Self { content, side: None, held: None, deadline: None, flow: None, interims: None }
+        Self { content, side: None, held: None, deadline: None, forbidden: None, flow: None, interims: None }
     }
 }
 
@@ -271,9 +294,15 @@ impl HttpBody for Body {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { content, side, held, deadline, flow, .. } = self.get_mut();
+        let Self { content, side, held, deadline, forbidden, flow, .. } = self.get_mut();
         let is_late = deadline.as_mut().is_some_and(|deadline| !content.is_end_stream() && deadline.has_passed(cx));
-        let mut frame = if is_late { Poll::Ready(Some(Err(BodyError::Idle))) } else { content.poll_frame(cx) };
+        let mut frame = if is_late {
+            Poll::Ready(Some(Err(BodyError::Idle)))
+        } else if forbidden.take_if(|forbidden| forbidden.as_mut().poll(cx).is_ready()).is_some() {
+            Poll::Ready(Some(Err(BodyError::Forbidden)))
+        } else {
+            content.poll_frame(cx)
+        };
         if let Some(side) = side {
             frame = side.looked(cx, frame);
         }
@@ -287,7 +316,11 @@ impl HttpBody for Body {
         }
         let Some(flow) = flow else { return Poll::Ready(frame) };
         if let Some(Err(error)) = &frame {
-            flow.outcome.flag = if matches!(error, BodyError::Idle) { TIMED_OUT } else { BROKEN };
+            flow.outcome.flag = match error {
+                BodyError::Idle => TIMED_OUT,
+                _ if error.is_forbidden() => DENIED,
+                _ => BROKEN,
+            };
             // End with UNAVAILABLE trailers, because the gRPC client would report a reset as INTERNAL. A body with a
             // declared length cannot end early this way.
             if flow.is_grpc && error.is_connection_loss() && content.size_hint().exact().is_none() {

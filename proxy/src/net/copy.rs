@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt, select};
 use lane::CopyDirection;
 use tokio::sync::Notify;
 
 use super::socket::{ByteStream, deliver_on_close, reset_on_close, set_user_timeout};
 use super::tcp::TcpStream;
+use crate::on_wake::OnWake;
 
 /// The idle timeout for peers that are not trusted to close their connections: Envoy's and ztunnel's default for TCP.
 pub const IDLE_MAX: Duration = Duration::from_secs(3600);
@@ -49,6 +50,14 @@ pub(crate) struct CloseConditions {
     pub(crate) idle: Option<Duration>,
     /// When this future completes, both sides are reset.
     pub(crate) abort: Option<BoxFuture<'static, ()>>,
+}
+
+impl CloseConditions {
+    /// Also aborts the connection when `other` completes.
+    pub(crate) fn or_abort(self, other: Option<BoxFuture<'static, ()>>) -> Self {
+        let abort = self.abort.into_iter().chain(other).reduce(|one, other| select(one, other).map(drop).boxed());
+        Self { abort, ..self }
+    }
 }
 
 /// Two pairs of counters, for the bytes from the client and from the server.
@@ -101,10 +110,10 @@ pub(crate) async fn copy(
             tokio::task::yield_now().await;
         }
     };
-    let cut = async { if let Some(cut) = abort { cut.await } else { pending().await } };
+    let cut = async { if let Some(cut) = abort { OnWake::new(cut).await } else { pending().await } };
     let is_idle = tokio::select! {
         biased;
-        () = cut => return Err(io::Error::other("the instance was removed from its service")),
+        () = cut => return Err(io::Error::other("the instance has left its service, or the call is no longer allowed")),
         copied = copying => copied.map(|()| false)?,
         () = stuck => false,
         () = silent => true,

@@ -1,12 +1,14 @@
 //! Authorizes a call to the application, and finds the application's address. The landing side checks each request
 //! against the current view: first whether the caller may use the service at all, then the access policies of the
-//! destination workload. At the [`ingress`], the policies of the Gateways apply.
+//! destination workload. At the [`ingress`], the policies of the Gateways apply. An [`OpenCall`] is authorized again
+//! when the rules change.
 
 mod application_port;
 pub(super) mod ingress;
 mod istio;
 mod judged_request;
 pub(super) mod opaque;
+mod open_call;
 mod tokens;
 
 use std::cmp::Reverse;
@@ -29,6 +31,7 @@ use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::{PolicyTarget, Service, View};
 pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
+pub(super) use open_call::{AccessChanges, OpenCall};
 pub(super) use tokens::check_tokens;
 
 use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, PeerSession, Workload};

@@ -96,6 +96,7 @@ async fn connect(
         protocol: AppProtocol::Tcp,
         tls: &|_| tls.clone(),
         tcp: call.tcp_settings(),
+        call: None,
     };
     tunnel::connect_to_address(connection, server, exchange, record.workload_pair()).await
 }

@@ -29,7 +29,7 @@ pub(crate) use own_request::OwnRequest;
 use watch::RespondingAttempt;
 
 use super::affinity;
-use super::authorize::opaque;
+use super::authorize::{OpenCall, opaque};
 use super::context::{
     Connection, ConnectionScope, Error, Exchange, InboundTarget, NO_CAPACITY, RequestPeer, RequestRecord,
     ServiceDestination, original_client_ip,
@@ -233,12 +233,22 @@ pub(super) struct ForwardTarget<'a> {
     pub(super) istio: Option<&'a BTreeMap<SocketAddr, IstioServer>>,
     /// The service whose instances they are, if any. Those are protected from overload.
     pub(super) service: Option<&'a Service>,
+    /// The inbound call, which is told the address that gets it.
+    pub(super) call: Option<&'a OpenCall>,
 }
 
 impl<'a> ForwardTarget<'a> {
     /// Servers that are called in plaintext.
     pub(super) fn in_plaintext(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
-        Self { addresses, protocol, tls: None, pooling: PoolSettings::default(), istio: None, service: None }
+        Self {
+            addresses,
+            protocol,
+            tls: None,
+            pooling: PoolSettings::default(),
+            istio: None,
+            service: None,
+            call: None,
+        }
     }
 
     /// Returns the connections to `address`, if it has a sidecar of Istio.
@@ -294,6 +304,9 @@ pub(super) async fn to_application(
             None => None,
         };
 
+        if let Some(call) = servers.call {
+            call.set_application(*address);
+        }
         let reuse = outgoing.reuse_conditions(pooling, is_beside);
         let sent = applications.send(*address, *is_http2, reuse, body, &|| outgoing.build_request()).await;
         if let Some(admitted) = admitted {

@@ -11,6 +11,7 @@ use isthmus_model::rules::http::{RouteAction, RouteRule, RouteTable};
 use isthmus_model::rules::plugin::PluginPhase;
 use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
 
+use super::authorize::{AccessChanges, OpenCall};
 use super::context::{
     Connection, Error, Exchange, IngressHandshake, IngressSecurity, Listener, RequestRecord, is_grpc,
 };
@@ -25,12 +26,15 @@ use crate::http::{Body, reply};
 /// The reason for refusing a request that policies or plug-ins moved to another Gateway's route.
 const OTHER_GATEWAY: &str = "the request matches a route of another Gateway after its policies were applied";
 
+/// Serves an external request. Leaves the call in `open_call`, so that its response can be ended.
 pub(super) async fn serve_ingress(
     connection: &Arc<Connection>,
     ingress: &IngressHandshake,
     exchange: &mut Exchange,
     record: &mut RequestRecord,
+    open_call: &mut Option<OpenCall>,
 ) -> Result<Response<Body>, Error> {
+    let changes = AccessChanges::subscribe(connection);
     let listener = &connection.listener;
     let server_name = ingress.server_name.as_deref();
     if exchange.is_connect {
@@ -70,8 +74,12 @@ pub(super) async fn serve_ingress(
         // The application must get the request as it was authorized.
         let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.is_target_changed);
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
-            let (verdict, gateways) =
-                Box::pin(authorize_route(connection, server_name, &called.host, &routes, exchange, is_first)).await?;
+            let record_call = |gateways: &_, exchange: &_| {
+                *open_call = Some(OpenCall::at_ingress(connection, changes.clone(), gateways, Some(exchange)));
+            };
+            let authorizing =
+                authorize_route(connection, server_name, &called.host, &routes, exchange, is_first, record_call);
+            let (verdict, gateways) = Box::pin(authorizing).await?;
             match verdict {
                 ExtAuthzDecision::Admitted(headers) => added = headers,
                 ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
@@ -89,6 +97,8 @@ pub(super) async fn serve_ingress(
     if judged.is_some_and(|judged| found.is_some_and(|(_, gateways)| gateways != judged)) {
         return Err(Error::denied(OTHER_GATEWAY));
     }
+    let gateways = found.map(|(_, gateways)| gateways).unwrap_or_default();
+    let call = &*open_call.get_or_insert_with(|| OpenCall::at_ingress(connection, changes, gateways, Some(exchange)));
     exchange.ingress = found.map(|(_, gateways)| authorize::ingress::peer_header(&connection.plane.view(), gateways));
     let found = found.map(|(matched, _)| matched);
     // The port that the client called says nothing about the backend's port.
@@ -103,7 +113,7 @@ pub(super) async fn serve_ingress(
     // The client's HTTP version says nothing about the application's.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
-    let followed = Box::pin(apply_rule(connection, matched, called, None, exchange, record)).await;
+    let followed = call.await_response(Box::pin(apply_rule(connection, matched, called, None, exchange, record))).await;
     let mut response = followed.map_err(Error::redacted)?;
     ext_authz::append_headers(response.headers_mut(), &added);
     Ok(response)
@@ -161,6 +171,7 @@ fn route_at_ingress<'r>(
 
 /// Authorizes an external request by the policies of its route's Gateways, and returns those Gateways. CORS preflights
 /// carry no credentials, so the route answers them. `is_first` is true if the JWT has not been validated yet.
+/// `on_permitted` gets the request as the policies saw it, before external authorizers change it.
 async fn authorize_route<'r>(
     connection: &Connection,
     server_name: Option<&str>,
@@ -168,6 +179,7 @@ async fn authorize_route<'r>(
     routes: &'r RouteTable,
     exchange: &mut Exchange,
     is_first: bool,
+    on_permitted: impl FnOnce(&[NamespacedName], &Exchange),
 ) -> Result<(ExtAuthzDecision, &'r [NamespacedName]), Error> {
     if exchange.request.method() == Method::OPTIONS
         && let Ok((matched, gateways)) = route_at_ingress(connection, host, routes, exchange, RequestClaims::Of(None))
@@ -182,5 +194,6 @@ async fn authorize_route<'r>(
     }
     let permitted =
         authorize::ingress::authorize_request(connection, server_name, gateways, exchange).map_err(Error::redacted)?;
+    on_permitted(gateways, exchange);
     Ok((finish_authorization(connection, permitted, exchange).await.map_err(Error::redacted)?, gateways))
 }

@@ -5,11 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt, select};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_model::service::AppProtocol;
 
-use super::authorize::LocalEndpoints;
+use super::authorize::{AccessChanges, LocalEndpoints, OpenCall};
 use super::classify::{Detected, Detector, guard_stream, only_tls};
 use super::context::{ApplicationPort, Connection};
 use crate::http::server::{DownstreamProtocol, HEAD_WITHIN};
@@ -22,13 +21,14 @@ use crate::upstream::application::CONNECT_WITHIN;
 
 /// Serves a plaintext connection to `target`, as requests or as opaque bytes.
 pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, mut stream: BoxedStream) {
+    let changes = AccessChanges::subscribe(&connection);
     let detecting = detect_protocol(&connection, &target, &mut stream);
     let ended = match connection.while_detecting(detecting).await {
         None => Ok(()),
         Some(Err(error)) => Err(error),
         Some(Ok((Detected { protocol: DownstreamProtocol::Bytes, read, said }, Some(application)))) => {
             let client = Box::new(Prefixed::new(read, stream));
-            copy_opaque_bytes(&Arc::new(connection), &target, client, said, application).await
+            copy_opaque_bytes(&Arc::new(connection), &target, changes, client, said, application).await
         }
         // Requests open their own connections. This one is closed: an application may serve one at a time.
         Some(Ok((Detected { protocol, read, .. }, application))) => {
@@ -45,6 +45,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, 
 async fn copy_opaque_bytes(
     connection: &Arc<Connection>,
     target: &ApplicationPort,
+    changes: AccessChanges,
     mut client: BoxedStream,
     said: Bytes,
     application: TcpStream,
@@ -59,13 +60,12 @@ async fn copy_opaque_bytes(
     let called = target.services.first().cloned().map_or(CalledDestination::Unknown, CalledDestination::Service);
     let pair = connection.plane.observer().inbound_pair(CallProtocol::Tcp, called, connection.caller_labels(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
-    let departures = target
-        .services
-        .iter()
-        .filter_map(|service| connection.plane.wait_for_instance_departure(service, target.address, false));
-    let abort = departures.reduce(|one, other| select(one, other).map(drop).boxed());
-    copy(&mut client, &mut Prefixed::new(said, application), CloseConditions { idle: None, abort }, Some(flow.bytes()))
-        .await
+    let call = OpenCall::of_inbound_connection(connection, changes, target.application);
+    let mut until = CloseConditions { idle: None, abort: Some(call.into_abort()) };
+    for service in &target.services {
+        until = until.or_abort(connection.plane.wait_for_instance_departure(service, target.address, false));
+    }
+    copy(&mut client, &mut Prefixed::new(said, application), until, Some(flow.bytes())).await
 }
 
 /// Detects the client's protocol unless the port declares it. Connects to the application if the traffic may be opaque

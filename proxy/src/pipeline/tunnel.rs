@@ -17,6 +17,7 @@ use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
 use open::{UpstreamTunnel, open, open_with};
 
+use super::authorize::{AccessChanges, OpenCall};
 use super::classify::{Detected, Detector, deny_client_bytes, guard_stream, is_tls, only_tls};
 use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, ServiceDestination};
 use super::route::CalledPort;
@@ -144,12 +145,14 @@ pub(crate) async fn to_backend(
 
 /// Serves an ingress connection whose bytes are passed on unread.
 pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: RouteTable, stream: BoxedStream) {
+    let connection = Arc::new(connection);
     let ConnectionScope::Routes(ingress) = &connection.scope else { return };
     let plane = &connection.plane;
     let server_name = ingress.server_name.as_deref();
     let copied = async {
         let named = server_name.and_then(|name| routes.find_passthrough_rule(name));
         let (rule, gateways) = named.or_else(|| routes.find_tcp_rule()).ok_or_else(route::no_match)?;
+        let call = OpenCall::at_ingress(&connection, AccessChanges::subscribe(&connection), gateways, None);
         authorize::ingress::authorize_connection(&connection, server_name, gateways)?;
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
         let destination = route::connection_backend(plane, rule, called).await?;
@@ -158,7 +161,7 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
         drop(routes);
         let opened =
             open_with(plane, &destination, &fields).await?.with_idle_timeout(connection.listener.tcp_idle_timeout());
-        Ok::<_, Error>(opened.copy(Bytes::new(), stream).await)
+        Ok::<_, Error>(opened.or_abort(call.into_abort()).copy(Bytes::new(), stream).await)
     };
     if let Err(error) = copied.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
         tracing::debug!(%error, server_name, "a connection from outside ended");
@@ -307,13 +310,15 @@ pub(super) struct TunnelTarget<'a> {
     /// Returns the TLS connector for an address, or `None` for plaintext.
     pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<ApplicationPool> + Sync),
     pub(super) tcp: TcpSettings,
+    /// The inbound call, whose revocation ends the tunnel.
+    pub(super) call: Option<OpenCall>,
 }
 
 /// Serves a CONNECT by connecting to the first reachable one of `addresses`. Records the connection's metrics in
 /// `pair`.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
-    TunnelTarget { addresses, protocol, tls, tcp }: TunnelTarget<'_>,
+    TunnelTarget { addresses, protocol, tls, tcp, call }: TunnelTarget<'_>,
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
@@ -340,7 +345,10 @@ pub(super) async fn connect_to_address(
         let abort =
             watched.and_then(|service| connection.plane.wait_for_instance_departure(service, address.ip(), true));
         let tls = tls(address);
-        let until = CloseConditions { idle: tcp.idle_timeout, abort };
+        if let Some(call) = &call {
+            call.set_application(address);
+        }
+        let until = CloseConditions { idle: tcp.idle_timeout, abort }.or_abort(call.map(OpenCall::into_abort));
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();

@@ -15,7 +15,7 @@ use tokio::time::{Sleep, sleep};
 use super::data::DataReader;
 use super::flow::{SessionFlow, StreamMeter};
 use crate::http::Body;
-use crate::http::body::BodyError;
+use crate::http::body::{BodyError, FORBIDDEN_RESET};
 use crate::http::unsent::{SendProgress, Supply};
 
 /// A final piece up to this size is sent without waiting for flow-control capacity.
@@ -172,7 +172,11 @@ impl Http2BodyWriter {
 /// Returns the reset code for a failed body: the code that its source sent. `NO_ERROR`, from a peer that needs no more
 /// of a request, becomes `INTERNAL_ERROR`, because the body is incomplete.
 fn reason(error: &BodyError) -> Reason {
-    let BodyError::Broken(cause) = error else { return Reason::INTERNAL_ERROR };
+    let cause = match error {
+        BodyError::Broken(cause) => cause,
+        BodyError::Idle => return Reason::INTERNAL_ERROR,
+        BodyError::Forbidden => return FORBIDDEN_RESET,
+    };
     let received = cause.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
     received.filter(|reason| *reason != Reason::NO_ERROR).unwrap_or(Reason::INTERNAL_ERROR)
 }

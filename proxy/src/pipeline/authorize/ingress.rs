@@ -1,5 +1,7 @@
 //! Authorizes external clients at the ingress, by the policies of the Gateways that accept their route.
 
+use std::sync::Arc;
+
 use http::HeaderValue;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authorization::{AccessRequest, Permitted, evaluate_policies};
@@ -18,7 +20,7 @@ pub(in crate::pipeline) fn check_token(
 ) -> Result<(), Error> {
     let view = connection.plane.view();
     let rules = view.jwt_rules_for(PolicyTarget::Ingress(gateways), connection.listener.port());
-    exchange.token = authenticate(&rules.collect::<Vec<_>>(), &mut exchange.request)?.map(Box::new);
+    exchange.token = authenticate(&rules.collect::<Vec<_>>(), &mut exchange.request)?.map(Arc::new);
     Ok(())
 }
 

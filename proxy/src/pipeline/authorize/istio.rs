@@ -4,6 +4,7 @@
 //! there. The gateway therefore applies the workload's policies first, as our own sidecar would.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use http::{HeaderValue, Request};
 use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
@@ -58,7 +59,7 @@ impl DirectCall<'_> {
         if let Some(copy) = &mut copy {
             let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address), app_port);
             let rules: Vec<_> = rules.collect();
-            copy.token = authenticate(&rules, &mut copy.request)?.map(Box::new);
+            copy.token = authenticate(&rules, &mut copy.request)?.map(Arc::new);
         }
         let judged = copy.as_ref().map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
         let own = plane.identity().id().ok_or_else(|| Error::unavailable("the gateway has no certificate"))?;

@@ -18,7 +18,7 @@ pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut 
     }
     let port = RequestPort::Called(exchange.request.uri().port_u16().unwrap_or(HTTP_PORT));
     let token = with_token_rules(connection, port, |rules| authenticate(rules, &mut exchange.request));
-    exchange.token = token.transpose()?.flatten().map(Box::new);
+    exchange.token = token.transpose()?.flatten().map(Arc::new);
     Ok(())
 }
 

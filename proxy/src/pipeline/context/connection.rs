@@ -94,16 +94,26 @@ impl Connection {
 
     /// Returns the caller as authorization policies see it. `exchange` is `None` for an opaque connection.
     pub(crate) fn identify_caller<'a>(&'a self, view: &'a View, exchange: Option<&'a Exchange>) -> Caller<'a> {
+        let forwarded = exchange.map(|exchange| ForwardedClient {
+            client: self.forwarded_client(exchange),
+            ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
+        });
+        self.identify_forwarder(view, forwarded.unwrap_or_default())
+    }
+
+    /// Returns the address of the original client that a request claims to have.
+    pub(crate) fn forwarded_client(&self, exchange: &Exchange) -> Option<IpAddr> {
+        exchange.client_address.or_else(|| original_client_ip(self, exchange.request.headers()))
+    }
+
+    /// Like [`identify_caller`](Self::identify_caller), with the caller's claims about the original client.
+    pub(crate) fn identify_forwarder<'a>(&'a self, view: &'a View, forwarded: ForwardedClient<'a>) -> Caller<'a> {
         let credential = match (&self.scope, &self.peer) {
             (ConnectionScope::Session(session, _), _) => PeerCredential::Federation(session.peer.id()),
             (_, DownstreamPeer::Istio(_, id)) => PeerCredential::Istio(id),
             _ => PeerCredential::None,
         };
-        let statement = exchange.map(|exchange| ForwardedClient {
-            client: exchange.client_address.or_else(|| original_client_ip(self, exchange.request.headers())),
-            ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
-        });
-        identify(view, credential, self.peer.remote_address(), statement.unwrap_or_default())
+        identify(view, credential, self.peer.remote_address(), forwarded)
     }
 
     /// Whether this is an outbound or ingress connection, rather than an inbound one.

@@ -116,6 +116,7 @@ impl From<BodyError> for Error {
         let status = match error {
             BodyError::Idle => StatusCode::REQUEST_TIMEOUT,
             BodyError::Broken(_) => StatusCode::BAD_REQUEST,
+            BodyError::Forbidden => StatusCode::FORBIDDEN,
         };
         Self::new(status, format!("cannot read the request body: {error}"))
     }

@@ -43,7 +43,7 @@ pub(crate) struct Exchange {
     /// The headers for mirrored requests, if they differ from the request's.
     pub(crate) mirror_headers: Option<Box<HeaderMap>>,
     /// The claims of the request's JWT, if it has a valid one.
-    pub(crate) token: Option<Box<VerifiedJwt>>,
+    pub(crate) token: Option<Arc<VerifiedJwt>>,
     /// The original client's address, as claimed by the caller. [`Connection::identify_caller`] decides whether to
     /// trust it.
     pub(crate) client_address: Option<IpAddr>,

@@ -113,9 +113,9 @@ impl BodyGuard for RespondingAttempt {
             BodyEnd::Failed(_) if self.request_broke.as_ref().is_some_and(ClientFailureFlag::is_set) => {
                 AttemptOutcome::ClientFailed
             }
-            BodyEnd::Failed(BodyError::Broken(_)) => AttemptOutcome::ConnectionBroken,
-            // An idle timeout is not the upstream's failure: a streaming response may pause indefinitely.
-            BodyEnd::Failed(BodyError::Idle) => by_head,
+            BodyEnd::Failed(error @ BodyError::Broken(_)) if !error.is_forbidden() => AttemptOutcome::ConnectionBroken,
+            // A policy is not the upstream's failure, nor is an idle timeout: a stream may pause indefinitely.
+            BodyEnd::Failed(_) => by_head,
         };
         self.pick.record_ending(ending, Instant::now());
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
@@ -89,6 +90,11 @@ impl UpstreamTunnel {
         let mut client = WatchedClient::new(client, &self.pick, session, self.ends.port);
         let flow = self.ends.begin();
         copy(&mut client, &mut Prefixed::new(said, stream), self.close_conditions, Some(flow.bytes())).await
+    }
+
+    /// Also aborts the connection when `abort` completes.
+    pub(super) fn or_abort(self, abort: BoxFuture<'static, ()>) -> Self {
+        Self { close_conditions: self.close_conditions.or_abort(Some(abort)), ..self }
     }
 
     /// Sets the idle timeout to `limit`, unless the traffic policy has a shorter one.

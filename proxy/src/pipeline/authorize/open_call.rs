@@ -1,0 +1,211 @@
+//! Authorizes an open connection or stream again when the rules change, and ends it if it stays forbidden.
+//!
+//! A call has no timer until the rules change. It keeps what policies saw at its opening: the caller's identity, even
+//! after its certificate has expired, and the request with the claims of its JWT.
+
+use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, Response};
+use http_body::Body as _;
+use isthmus_model::decision::caller::ForwardedClient;
+use isthmus_model::decision::reauthorization::{EstablishedCall, FORBIDDEN_GRACE, Revocation};
+use isthmus_model::name::NamespacedName;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::authorization::{AccessRequest, HttpRequest};
+use isthmus_model::rules::http::Scheme;
+use isthmus_model::service::AppProtocol;
+use isthmus_model::view::PolicyTarget;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::LocalEndpoints;
+use super::judged_request::{JudgedRequest, RequestSnapshot};
+use crate::http::Body;
+use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget};
+
+/// The time between two checks of a call, after a change of the rules. It bounds the cost of frequent changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A response that declares at most this many bytes is no stream, and is left to finish.
+const SHORT_RESPONSE_MAX: u64 = 64 * 1024;
+
+/// A subscription to changes of the rules. It must begin before the call is authorized, so that it misses none.
+#[derive(Clone)]
+pub(in crate::pipeline) struct AccessChanges(watch::Receiver<()>);
+
+impl AccessChanges {
+    pub(in crate::pipeline) fn subscribe(connection: &Connection) -> Self {
+        Self(connection.plane.watch_access())
+    }
+}
+
+/// An authorized connection or request.
+pub(in crate::pipeline) struct OpenCall {
+    connection: Arc<Connection>,
+    changes: AccessChanges,
+    target: OpenCallTarget,
+    /// The request; `None` for opaque bytes.
+    request: Option<RequestSnapshot>,
+    /// The original client's address, as claimed by the caller.
+    client: Option<IpAddr>,
+    /// See [`Exchange::ingress`].
+    ingress: Option<Box<HeaderValue>>,
+}
+
+enum OpenCallTarget {
+    /// The application's address. It changes when a gateway tries another instance.
+    Application(Mutex<SocketAddr>),
+    /// The Gateways of the call's route.
+    Ingress(Box<[NamespacedName]>),
+}
+
+impl OpenCall {
+    /// Records a request of a peer or of a plaintext client, which may be a CONNECT.
+    pub(in crate::pipeline) fn of_inbound_request(
+        connection: &Arc<Connection>,
+        changes: AccessChanges,
+        endpoints: &LocalEndpoints,
+        exchange: &Exchange,
+    ) -> Self {
+        let is_opaque = exchange.is_connect || endpoints.protocol == AppProtocol::Tcp;
+        Self {
+            request: (!is_opaque).then(|| RequestSnapshot::of(&JudgedRequest { exchange, scheme: Scheme::Http })),
+            client: connection.forwarded_client(exchange),
+            ingress: exchange.ingress.clone().map(Box::new),
+            ..Self::of_inbound_connection(connection, changes, endpoints.addresses[0])
+        }
+    }
+
+    /// Records an opaque connection to the `application`.
+    pub(in crate::pipeline) fn of_inbound_connection(
+        connection: &Arc<Connection>,
+        changes: AccessChanges,
+        application: SocketAddr,
+    ) -> Self {
+        let target = OpenCallTarget::Application(Mutex::new(application));
+        Self { connection: connection.clone(), changes, target, request: None, client: None, ingress: None }
+    }
+
+    /// Records an external request for a route of `gateways`, or an opaque connection if `exchange` is `None`.
+    pub(in crate::pipeline) fn at_ingress(
+        connection: &Arc<Connection>,
+        changes: AccessChanges,
+        gateways: &[NamespacedName],
+        exchange: Option<&Exchange>,
+    ) -> Self {
+        let scheme = connection.listener.scheme();
+        Self {
+            connection: connection.clone(),
+            changes,
+            target: OpenCallTarget::Ingress(gateways.into()),
+            request: exchange.map(|exchange| RequestSnapshot::of(&JudgedRequest { exchange, scheme })),
+            client: exchange.and_then(|exchange| connection.forwarded_client(exchange)),
+            ingress: None,
+        }
+    }
+
+    /// Records the instance that gets the call, because policies may differ between instances.
+    pub(in crate::pipeline) fn set_application(&self, address: SocketAddr) {
+        if let OpenCallTarget::Application(application) = &self.target {
+            *application.lock() = address;
+        }
+    }
+
+    /// Awaits a response's head, which takes as long as the client uploads or the application waits.
+    pub(in crate::pipeline) async fn await_response(
+        &self,
+        response: impl Future<Output = Result<Response<Body>, Error>> + Unpin,
+    ) -> Result<Response<Body>, Error> {
+        tokio::select! {
+            biased;
+            response = response => response,
+            revocation = self.forbidden() => Err(Error::denied(revocation)),
+        }
+    }
+
+    /// Makes a response's `body` fail when the call has to end.
+    pub(in crate::pipeline) fn watch_body(self, body: Body) -> Body {
+        let is_short = body.size_hint().exact().is_some_and(|length| length <= SHORT_RESPONSE_MAX);
+        if is_short { body } else { body.until_forbidden(self.into_abort()) }
+    }
+
+    /// Returns a future that completes when the call has to end.
+    pub(in crate::pipeline) fn into_abort(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move { drop(self.forbidden().await) })
+    }
+
+    async fn forbidden(&self) -> Revocation {
+        let AccessChanges(mut changes) = self.changes.clone();
+        while changes.changed().await.is_ok() {
+            if let Some(revocation) = Box::pin(self.lasting_revocation()).await {
+                self.connection.plane.metrics().forbidden_calls_ended.inc();
+                let caller = self.connection.caller().map(tracing::field::display);
+                let address = self.connection.peer.remote_address().map(tracing::field::display);
+                tracing::info!(caller, address, reason = %revocation, "ended an open call that is no longer allowed");
+                return revocation;
+            }
+        }
+        pending().await
+    }
+
+    /// Checks the call until it has been forbidden for [`FORBIDDEN_GRACE`], or until it is not forbidden.
+    async fn lasting_revocation(&self) -> Option<Revocation> {
+        let mut forbidden_since = None;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let revocation = self.revocation()?;
+            if self.connection.plane.is_detached() {
+                // The policy that allows the call may be among the changes that the sidecar misses.
+                forbidden_since = None;
+            } else if forbidden_since.get_or_insert_with(Instant::now).elapsed() >= FORBIDDEN_GRACE {
+                return Some(revocation);
+            }
+        }
+    }
+
+    fn revocation(&self) -> Option<Revocation> {
+        let connection = &*self.connection;
+        let view = connection.plane.view();
+        let own = connection.plane.identity().id();
+        let own = own.as_ref().and_then(SpiffeId::as_workload);
+        let ingress = self.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default());
+        let access = AccessRequest {
+            caller: connection.identify_forwarder(&view, ForwardedClient { client: self.client, ingress }),
+            destination: None,
+            server_name: None,
+            services: &[],
+            port: connection.listener.port(),
+            http: self.request.as_ref().map(|request| request as &dyn HttpRequest),
+        };
+        let call = match (&self.target, &connection.scope) {
+            (OpenCallTarget::Ingress(gateways), ConnectionScope::Routes(handshake)) => {
+                let access = AccessRequest { server_name: handshake.server_name.as_deref(), ..access };
+                EstablishedCall { peer: None, target: PolicyTarget::Ingress(gateways), access }
+            }
+            (OpenCallTarget::Application(application), ConnectionScope::Application(target)) => {
+                let access = AccessRequest { services: &target.services, port: application.lock().port(), ..access };
+                EstablishedCall::at_instance(None, own, target.address, access)
+            }
+            (OpenCallTarget::Application(application), ConnectionScope::Session(session, site)) => {
+                let application = *application.lock();
+                let (workload, address) = match site {
+                    InboundTarget::Workload(workload) => (own, workload.address),
+                    InboundTarget::Gateway => {
+                        let instance = view.services.get(&session.service)?.endpoints_at(application.ip()).first()?;
+                        (Some(&instance.workload), instance.address)
+                    }
+                };
+                let access =
+                    AccessRequest { services: slice::from_ref(&session.service), port: application.port(), ..access };
+                EstablishedCall::at_instance(Some(session.peer.id()), workload, address, access)
+            }
+            _ => return None,
+        };
+        call.revocation(&view)
+    }
+}
