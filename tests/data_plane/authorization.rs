@@ -21,20 +21,20 @@ use crate::federation::{
     splicing_gateway, status,
 };
 
-const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
+pub(crate) const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 
-fn paths(texts: &[&str]) -> AuthzRule {
+pub(crate) fn paths(texts: &[&str]) -> AuthzRule {
     let paths = ValueMatch::any_of(texts.iter().map(|text| Pattern::of_paths(text).expect("a path")));
     AuthzRule { to: vec![AuthzOperation { paths, ..AuthzOperation::default() }], ..AuthzRule::default() }
 }
 
-fn principal(text: &str) -> AuthzRule {
+pub(crate) fn principal(text: &str) -> AuthzRule {
     let principals = ValueMatch::any_of([Pattern::of_principals(text).expect("a principal")]);
     AuthzRule { from: vec![AuthzSource { principals, ..AuthzSource::default() }], ..AuthzRule::default() }
 }
 
 /// Replaces the policies of the workloads that `selector` selects.
-fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(AuthzAction, Vec<AuthzRule>)]) {
+pub(crate) fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(AuthzAction, Vec<AuthzRule>)]) {
     let policy = |(number, (action, rules)): (usize, &(AuthzAction, Vec<AuthzRule>))| {
         let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };
         let says = Arc::new(AccessRules { action: action.clone(), rules: rules.clone() });

@@ -24,6 +24,7 @@ mod interim;
 mod long_streams;
 mod many_streams;
 mod mesh_routes;
+mod open_calls;
 mod other_ways;
 mod quiet;
 mod request_policies;

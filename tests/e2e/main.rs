@@ -45,6 +45,7 @@ mod redirect;
 mod refusals;
 mod registry;
 mod replicas;
+mod revocation;
 mod root;
 mod rotation;
 mod routes;

@@ -10,7 +10,7 @@ use crate::federation::{Cluster, host, port, start, text};
 use crate::recovery::wait_for_problem_text;
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, service_export};
 
-fn export_to(cluster: &Cluster, service: &str, list: &str) {
+pub(crate) fn export_to(cluster: &Cluster, service: &str, list: &str) {
     let annotated = format!("shop, annotations: {{isthmus.dev/export-to: \"{list}\"}}");
     cluster.write(&format!("{service}-export.yaml"), &service_export(service).replace("shop", &annotated));
 }
