@@ -168,4 +168,7 @@ pub struct TokenRevoked {
     pub changed: bool,
     /// Whether the registry has a record of it. Identities that were issued for it are revoked in either case.
     pub known: bool,
+    /// The identity that a workload token stands for, as an authorization policy names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub principal: Option<String>,
 }

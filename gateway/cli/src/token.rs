@@ -182,14 +182,21 @@ pub(crate) fn describe_role(token: &TokenCreated) -> String {
 }
 
 fn revoked(revoked: &TokenRevoked) -> String {
-    let TokenRevoked { id, changed, known } = revoked;
+    let TokenRevoked { id, changed, known, principal } = revoked;
     let before = if *changed { "" } else { " before" };
     let unknown = if *known {
         ""
     } else {
         "; it is not on record: sidecars of this cluster that came by it long ago are certified no more"
     };
-    format!("token {id} was revoked{before}{unknown}\n")
+    let mut text = format!("token {id} was revoked{before}{unknown}\n");
+    if let Some(principal) = principal.as_deref().or((!known).then_some("of its workload")) {
+        text += &format!(
+            "The workload's open connections go on. To end them, apply an AuthorizationPolicy with `action: DENY` for \
+             the principal {principal}, in each cluster that it calls.\n"
+        );
+    }
+    text
 }
 
 fn table(tokens: &Tokens) -> String {

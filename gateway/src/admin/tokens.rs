@@ -94,10 +94,17 @@ fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), 
 
 /// Revokes a token.
 pub(super) async fn revoke(state: &AdminState, id: TokenId) -> Result<api::TokenRevoked, AdminError> {
-    let known = state.registry.borrow().token(&id).is_ok();
+    let grant = state.registry.borrow().token(&id).ok().map(|token| token.grant.clone());
+    let principal = match &grant {
+        Some(Grant::Workload { cluster, workload }) => {
+            let trust_domain = state.snapshots.borrow().site.federation.trust_domain(cluster);
+            Some(format!("{trust_domain}/ns/{}/sa/{}", workload.namespace, workload.service_account))
+        }
+        Some(Grant::Join(_)) | None => None,
+    };
     let outcome = state.proposals.propose(Command::RevokeToken { id: id.clone() }).await?;
     tracing::info!(%id, "revoked a token");
-    Ok(api::TokenRevoked { id, changed: outcome == Outcome::Changed, known })
+    Ok(api::TokenRevoked { id, changed: outcome == Outcome::Changed, known: grant.is_some(), principal })
 }
 
 struct Minted {
