@@ -152,6 +152,7 @@ impl JoinService {
             TokenAdmission::Again(_) => Ok(None),
             TokenAdmission::New => {
                 registry.check_chosen_name(registry.token(id)?, newcomer)?;
+                registry.check_former_role(registry.token(id)?, &newcomer.cluster)?;
                 self.check_replacement(&registry, registry.token(id)?, newcomer).await.map(|()| None)
             }
         }

@@ -297,12 +297,15 @@ impl Local {
     }
 
     /// Refuses a join with a credential unless all gateways of its cluster have been unresponsive for the credential's
-    /// `silence_secs`. Only the leader, `own`, is in contact with all of them. Also refuses a name that the token does
-    /// not permit, which older replicas would accept.
+    /// `silence_secs`. Only the leader, `own`, is in contact with all of them. Also refuses a name or a default role
+    /// that the token does not permit, which older replicas would accept.
     fn check_redemption(&self, registry: &Registry, entry: &RegistryEntry, own: NodeId) -> Result<(), Refusal> {
         let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
         let Ok(token) = registry.token(id) else { return Ok(()) };
-        let Some((cluster, _, terms)) = token.credential() else { return registry.check_chosen_name(token, newcomer) };
+        let Some((cluster, _, terms)) = token.credential() else {
+            registry.check_chosen_name(token, newcomer)?;
+            return registry.check_former_role(token, &newcomer.cluster);
+        };
         let silence = Duration::from_secs(terms.silence_secs);
         // Ignore the joining gateway itself, which is already registered if this redemption is a retry.
         let is_former =

@@ -152,6 +152,9 @@ pub struct TokenCreated {
     /// Whether the cluster stays a guest until another cluster has dialed it successfully.
     #[serde(default)]
     pub if_dialed: bool,
+    /// Whether `role` is below the default, because the cluster had no more before it left or was fenced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_former_role: bool,
     /// Whether the cluster can later change the region that the token sets, because a gateway runs an earlier version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_region_unbound: bool,

@@ -178,7 +178,9 @@ pub(crate) fn describe_role(token: &TokenCreated) -> String {
             "the cluster gets neither the root's key nor a vote, unless a gateway still has version 0.2.0: see `isthmus problem list`"
         }
     };
-    format!("{role}{}", if token.if_dialed { "; it is a guest for as long as it cannot be dialed" } else { "" })
+    let until_dialed = if token.if_dialed { "; it is a guest for as long as it cannot be dialed" } else { "" };
+    let limited = if token.is_former_role { "; a former member gets no higher role without --role" } else { "" };
+    format!("{role}{until_dialed}{limited}")
 }
 
 fn revoked(revoked: &TokenRevoked) -> String {

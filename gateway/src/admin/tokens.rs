@@ -14,6 +14,7 @@ use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::former_role::FormerRole;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, Redemption, Token, TokenId};
@@ -36,7 +37,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
     if matches!(request.grant, api::Grant::Join(_)) {
         check_reachable(state, &reading)?;
     }
-    let Minted { token, command, expires_at, role } = mint(&reading, request)?;
+    let Minted { token, command, expires_at, role, is_former_role } = mint(&reading, request)?;
     let (if_dialed, is_region_unbound) = match &command {
         Command::MintToken { grant: Grant::Join(one), .. } => {
             (one.if_dialed, one.region.is_some() && !one.binds_region)
@@ -51,6 +52,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
         token: token.to_string(),
         role,
         if_dialed,
+        is_former_role,
         is_region_unbound,
         expires_at,
     })
@@ -112,6 +114,7 @@ struct Minted {
     command: Command,
     expires_at: UnixMillis,
     role: Option<ClusterRole>,
+    is_former_role: bool,
 }
 
 /// Determines and returns the invited cluster's role at minting time, so that the role shown to the operator is the
@@ -149,8 +152,23 @@ fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Resul
     }
 }
 
+/// Lowers the default role of `invitation` to the role that its cluster had before it left or was fenced. Returns
+/// whether the default was higher.
+fn limit_default_role(registry: &Registry, invitation: &mut Invitation) -> Result<bool, AdminError> {
+    let Some(cluster) = &invitation.cluster else { return Ok(false) };
+    match registry.former_role(cluster) {
+        None => Ok(false),
+        Some(FormerRole::Known(former)) => Ok(invitation.limit_to(former)),
+        Some(FormerRole::Forgotten) => Err(AdminError::new(
+            StatusCode::CONFLICT,
+            format!("cluster {cluster} has left, and its former role is not on record: add --role"),
+        )),
+    }
+}
+
 fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, AdminError> {
     let own = &snapshot.config.cluster;
+    let mut is_former_role = false;
     let (cluster, grant, role, ttl_max) = match request.grant {
         api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces, may_be_off }) => {
             if cluster.is_none() && region.is_none() {
@@ -168,7 +186,11 @@ fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted
                 may_be_off,
                 ..Invitation::default()
             };
-            let role = resolve_role(snapshot, &mut invitation)?;
+            let resolved = resolve_role(snapshot, &mut invitation)?;
+            if role.is_none() {
+                is_former_role = limit_default_role(&snapshot.registry, &mut invitation)?;
+            }
+            let role = invitation.role.or(resolved);
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
         api::Grant::Workload { workload } => {
@@ -201,7 +223,7 @@ fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted
     let secret_hash = token.secret.hash();
     let gateway = snapshot.config.gateway.clone();
     let command = Command::MintToken { id, secret_hash, grant, expires_at, gateway, root };
-    Ok(Minted { token, command, expires_at, role })
+    Ok(Minted { token, command, expires_at, role, is_former_role })
 }
 
 /// Returns the root that a gateway presents to token holders: the one that signed its certificates. Gateways differ

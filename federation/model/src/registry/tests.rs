@@ -5,6 +5,7 @@ mod declarations;
 mod departures;
 mod flood;
 mod form;
+mod former_roles;
 mod members;
 mod properties;
 mod rights;
