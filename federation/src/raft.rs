@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`codec`], [`types`] | lossless decoding of records; the Raft library's types |
 //! | [`problems`], [`peer_state`], [`resignations`], [`protocol`], [`clocks`], [`lineage`], [`message`] | metadata that replicas send and check with every message |
-//! | [`signature`], [`store`], [`writer`], [`propose`] | signed commands; log and state machine on disk; group commit; writes through the leader |
+//! | [`signature`], [`store`], [`writer`], `in_flight`, [`propose`] | signed commands; log and state machine on disk; group commit; checks against unapplied entries; writes through the leader |
 //! | [`replicas`], [`status`] | replication progress and status |
 //! | [`snapshot`], [`config`] | building and transferring snapshots; the operator's settings |
 //! | [`leadership`], [`election`], [`membership`] | eligibility to lead; elections; learners and voters |
@@ -15,6 +15,7 @@ pub mod clocks;
 pub mod codec;
 pub mod config;
 pub mod election;
+pub(crate) mod in_flight;
 pub mod leadership;
 mod learner;
 pub mod lineage;

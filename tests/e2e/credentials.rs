@@ -114,3 +114,35 @@ async fn rebuilt_founder_waits_for_takeover_instead_of_founding_a_new_federation
     assert_eq!(east.ask(["ca", "show"]).await["roots"][0]["key"], root);
     east.ask(["cluster", "set-role", "us-west", "keeper"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn declaration_that_another_administrator_reverts_at_once_does_not_return() {
+    let declare =
+        |clusters: &[&str]| format!("declare: {}", json!({"export_rules": [{"scope": "shop", "clusters": clusters}]}));
+    let narrow = declare(&["us-east"]);
+    let wide = declare(&["us-east", "us-west"]);
+    let mut east = Cluster::new("us-east", &format!("found: true\n{narrow}"));
+    let mut west = Cluster::new("us-west", "");
+    east.start(None);
+    east.ready().await;
+    east.admit(&mut west, &["--cluster", "us-west"]).await;
+    east.ask(["cluster", "promote", "us-west"]).await;
+    let declarations = async |asked: &Cluster| asked.ask(["audit"]).await.to_string().matches("\"declared\"").count();
+    wait_until("the first declaration", async || declarations(&east).await == 1).await;
+
+    configure(&west, &east, &wide);
+    west.restart().await;
+    wait_until("the wider rule", async || declarations(&east).await == 2).await;
+
+    // The first administrator applies its declaration again, as the problem advises.
+    for declared in ["", &narrow] {
+        configure(&east, &west, declared);
+        east.restart().await;
+    }
+    let has_yielded =
+        async || fs::read_to_string(west.path("data/declaration.json")).is_ok_and(|saved| saved.contains("replaced"));
+    wait_until("the second administrator to yield", has_yielded).await;
+    assert_eq!(declarations(&east).await, 3);
+    assert_eq!(east.ask(["export-rule", "list"]).await["rules"][0]["clusters"], json!(["us-east"]));
+}

@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 use super::data_dir::IndirectPaths;
 use super::rate_limit::FailureLimiter;
 use crate::raft::lineage::BootstrapTrust;
-use crate::raft::propose::{ProposeError, Proposer};
+use crate::raft::propose::{LeaderChecks, ProposeError, Proposer};
 use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
 use crate::raft::status::RegistryStatus;
 use crate::rpc::caller;
@@ -119,7 +119,8 @@ impl JoinService {
             return Err(Status::unavailable(NO_QUORUM));
         }
         let command = Command::RedeemToken { id: id.clone(), secret_hash, newcomer: introduction, from };
-        match self.proposer.propose_proven(command, &token_secret).await {
+        let checks = LeaderChecks { token_secret: &token_secret, ..LeaderChecks::default() };
+        match self.proposer.propose_checked(command, checks).await {
             Ok(Outcome::Admitted { node }) => {
                 tracing::info!(token = %id, %cluster, %gateway, node, ?from, "admitted a gateway");
                 Ok(Admittance::Admitted { node, requests })

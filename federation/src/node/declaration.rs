@@ -5,19 +5,18 @@ use std::time::Duration;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::declaration::{Declaration, DeclarationHistory};
-use tokio::time::{Instant, sleep};
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use tokio::time::sleep;
 
 use super::Handle;
 use super::context::NodeContext;
+use crate::raft::in_flight::declaration_version;
+use crate::raft::propose::{LeaderChecks, ProposeError};
 
 /// How often the registry is compared with the declaration.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay after a failure. Each attempt may add an entry to the Raft log.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// How long another gateway's write that reapplies the previous declaration may remain in flight: writes time out after
-/// ten seconds. Such a write would undo this gateway's declaration, and the merge after a takeover triggers both writes
-/// at once.
-const STALE_WRITE_WINDOW: Duration = Duration::from_secs(12);
 
 impl Handle {
     /// Applies `configured` unless it may be older than the registry's declaration, and reapplies it whenever the
@@ -28,36 +27,46 @@ impl Handle {
         let mut history = DeclarationHistory::at_start(stored, configured.clone());
         save_history(context, &history);
         let Some(declaration) = configured else { return };
-        // The declaration that this gateway has replaced, and when.
-        let mut former: Option<(Declaration, Instant)> = None;
         loop {
-            former.take_if(|(_, at)| at.elapsed() > STALE_WRITE_WINDOW);
-            let is_undone =
-                |registry: &Registry| former.as_ref().is_some_and(|(former, _)| registry.declaration() == Some(former));
-            let is_due = |registry: &Registry| history.should_apply(registry, context.node) || is_undone(registry);
             let known = context.committed_registry();
-            if (is_due(&known) || history.updated_from(&known).is_some()) && self.catch_up().await {
+            let has_work = history.should_apply(&known, context.node) || history.updated_from(&known).is_some();
+            if has_work && self.catch_up().await {
+                let mut next = history.clone();
                 let before = context.committed_registry();
-                if is_due(&before) {
-                    let command =
-                        Command::Declare { declaration: declaration.clone(), gateway: context.name.gateway.clone() };
-                    if let Err(error) = self.propose(command).await {
-                        tracing::warn!(%error, "cannot apply the configuration's `declare` section; retrying");
-                        sleep(RETRY_PAUSE).await;
-                    } else if former.is_none() {
-                        former = before
-                            .declaration()
-                            .filter(|before| **before != declaration)
-                            .map(|before| (before.clone(), Instant::now()));
+                if history.should_apply(&before, context.node) {
+                    match self.replace_declaration(&before, declaration.clone()).await {
+                        Ok(_) => next = next.after_write_to(&before),
+                        // The next round decides again, with the other declaration.
+                        Err(ProposeError::Refused(Refusal::DeclarationChanged)) => {}
+                        Err(error) => {
+                            tracing::warn!(%error, "cannot apply the configuration's `declare` section; retrying");
+                            sleep(RETRY_PAUSE).await;
+                        }
                     }
                 }
-                if let Some(next) = history.updated_from(&context.committed_registry()) {
+                let next = next.updated_from(&context.committed_registry()).unwrap_or(next);
+                if next != history {
                     history = next;
                     save_history(context, &history);
                 }
             }
             sleep(RECONCILE_INTERVAL).await;
         }
+    }
+
+    /// Applies `declaration` if the declaration of `seen` is still in force. A write that only corrects drift could
+    /// otherwise undo another gateway's new declaration: the merge after a takeover triggers both at once.
+    ///
+    /// # Errors
+    /// [`ProposeError`], with [`Refusal::DeclarationChanged`] if another declaration was applied since `seen`.
+    pub async fn replace_declaration(
+        &self,
+        seen: &Registry,
+        declaration: Declaration,
+    ) -> Result<Outcome, ProposeError> {
+        let command = Command::Declare { declaration, gateway: self.0.context.name.gateway.clone() };
+        let checks = LeaderChecks { replaces_declaration: Some(declaration_version(seen)), ..LeaderChecks::default() };
+        self.0.propose_checked(command, checks).await
     }
 
     /// Waits until the replica has applied everything committed before this call, and returns whether that succeeded. A

@@ -11,6 +11,7 @@ use isthmus_wire::peer::join_server::JoinServer;
 use isthmus_wire::peer::raft_server::RaftServer;
 use isthmus_wire::peer::readmission_server::ReadmissionServer;
 use isthmus_wire::peer::registry_server::RegistryServer;
+use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ use crate::member::data_dir::{DataDirError, IndirectPaths};
 use crate::member::{JoinService, ReadmissionService, RootKeyKeeper};
 use crate::raft::config::{ReplicaOptions, raft_config};
 use crate::raft::election::{Election, ElectionService};
+use crate::raft::in_flight::WritesInFlight;
 use crate::raft::leadership::Leadership;
 use crate::raft::lineage::{LineageCheck, RolledBack};
 use crate::raft::network::{MESSAGE_LEN_MAX, RaftClientFactory};
@@ -67,7 +69,8 @@ impl RaftInstance {
     pub(super) async fn start(context: &Arc<NodeContext>, founding: Option<Command>) -> Result<Self, StartError> {
         let ReplicaOptions { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } =
             context.options.clone();
-        let (log, machine) = file::open_store(context).await?;
+        let (mut log, machine) = file::open_store(context).await?;
+        let log_end = log.get_log_state().await.map_err(start_error)?.last_log_id;
         let registry = machine.watch();
         let due = machine.watch_next_snapshot();
         let digests = machine.digests();
@@ -108,7 +111,8 @@ impl RaftInstance {
         };
         let quotas = WriteQuotas::new(registry.clone());
         let resignations = context.resignations.clone();
-        let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations, return_within };
+        let in_flight = WritesInFlight::new(raft.clone(), registry.clone(), log_end);
+        let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations, in_flight, return_within };
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
         let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);

@@ -19,7 +19,7 @@ use tower::{Service, ServiceExt};
 use super::context::NodeContext;
 use super::file::StartError;
 use super::instance::RaftInstance;
-use crate::raft::propose::{PROPOSE_TIMEOUT, ProposeError};
+use crate::raft::propose::{LeaderChecks, PROPOSE_TIMEOUT, ProposeError};
 use crate::raft::replicas::{DISK_FREE_MIN, disk_usage};
 use crate::raft::status::Role;
 use crate::rpc::caller::GatewayCaller;
@@ -58,12 +58,24 @@ impl Supervisor {
     /// Proposes a command. A proposal that is in flight when the replica stops is not retried, because the registry may
     /// be replaced.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.propose_checked(command, LeaderChecks::default()).await
+    }
+
+    pub(super) async fn propose_checked(
+        &self,
+        command: Command,
+        checks: LeaderChecks<'_>,
+    ) -> Result<Outcome, ProposeError> {
         let stopped = || ProposeError::NoQuorum { last: STOPPED_MESSAGE.to_owned() };
         if !self.context.shutdown.is_cancelled() {
             let _ = timeout(PROPOSE_TIMEOUT, self.running.subscribe().wait_for(Option::is_some)).await;
         }
         let instance = self.running_instance().ok_or_else(stopped)?;
-        instance.stop.run_until_cancelled(instance.proposer.propose(command)).await.ok_or_else(stopped)?
+        instance
+            .stop
+            .run_until_cancelled(instance.proposer.propose_checked(command, checks))
+            .await
+            .ok_or_else(stopped)?
     }
 
     /// Stops the replica, awaits `while_stopped`, which may replace the registry file, and starts the replica again.

@@ -335,7 +335,7 @@ async fn is_ready_for(step: &MembershipStep, local: &Local, dialer: &Dialer, res
         // Fails only when the replica has stopped, which its status reports.
         let _ = local.raft.trigger().heartbeat().await;
     }
-    is_ready && local.resignations.begin_voter_change(wanted)
+    is_ready && local.in_flight.begin_voter_change(wanted)
 }
 
 /// Reconciles the Raft membership until shutdown.
@@ -350,7 +350,6 @@ pub(crate) async fn reconcile_membership(
     let mut state = local.raft.server_metrics();
     // Reset the leader state, which survives a takeover: this Raft instance has not led yet.
     local.clocks.record_leading(false);
-    local.resignations.end_voter_change();
     let patience = MemberTimeouts { replace_after: voting.replace_after, lately: response_window };
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
@@ -367,9 +366,8 @@ pub(crate) async fn reconcile_membership(
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
             local.clocks.record_leading(leads);
-            // Until a new leader has applied an entry of its own term, its registry may lack a removal that it
-            // inherited.
-            let is_current = metrics.last_applied.is_some_and(|applied| applied.leader_id.term == metrics.current_term);
+            // A new leader's registry may lack a removal that it has inherited.
+            let is_current = local.in_flight.has_applied_inherited();
             leads.then(|| MembershipView::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(
                 |mut view| {
                     if registry.roles().is_none() {
@@ -389,7 +387,7 @@ pub(crate) async fn reconcile_membership(
         {
             let about = format!("{step:?}");
             let applied = tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await;
-            local.resignations.end_voter_change();
+            local.in_flight.end_voter_change();
             let failure = match applied {
                 Ok(Ok(())) => {
                     tracing::info!(step = about, "changed the registry's replicas");

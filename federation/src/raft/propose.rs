@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use isthmus_identity::sha256;
-use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
@@ -17,6 +16,7 @@ use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::rules::external::is_metadata_service;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::propose_reply::Result as ReplyResult;
 use isthmus_wire::peer::registry_client::RegistryClient;
 use isthmus_wire::peer::registry_server;
@@ -26,13 +26,14 @@ use tonic::{Request, Response, Status};
 
 use super::clocks::Clocks;
 use super::codec;
+use super::in_flight::{WriteObstacle, WritesInFlight};
 use super::lineage::LineageCheck;
 use super::protocol::Protocols;
 use super::quota::WriteQuotas;
 use super::resignations::{Resignation, Resignations};
 use super::signature::{self, Signer};
 use super::types::Raft;
-use super::writer::{WriteOutcome, Writer};
+use super::writer::{WriteOutcome, WriteReservation, Writer};
 use crate::rpc::caller;
 use crate::rpc::dial::Dialer;
 
@@ -72,6 +73,16 @@ pub(crate) struct Proposer {
     pub(crate) dialer: Dialer,
 }
 
+/// The parts of a proposal that only the leader checks. They are not written to the log.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LeaderChecks<'a> {
+    /// For a redemption: the token's secret.
+    pub(crate) token_secret: &'a [u8],
+    /// For a declaration: the [version](super::in_flight::declaration_version) that must still be in force. A condition
+    /// in the command would keep earlier versions from reading the log.
+    pub(crate) replaces_declaration: Option<Digest>,
+}
+
 /// The result of one attempt.
 enum ProposeOutcome {
     /// The outcome, and the index of the entry that produced it.
@@ -83,15 +94,19 @@ enum ProposeOutcome {
 
 impl Proposer {
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.propose_proven(command, &[]).await
+        self.propose_checked(command, LeaderChecks::default()).await
     }
 
-    /// Proposes a redemption, with the token's secret for the leader to verify. The secret is not written to the log.
-    pub(crate) async fn propose_proven(&self, command: Command, token_secret: &[u8]) -> Result<Outcome, ProposeError> {
+    /// Proposes a command that the leader writes only if it passes `checks`.
+    pub(crate) async fn propose_checked(
+        &self,
+        command: Command,
+        checks: LeaderChecks<'_>,
+    ) -> Result<Outcome, ProposeError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut last = "no leader is known".to_owned();
         loop {
-            let attempt = tokio::time::timeout_at(deadline, self.try_propose(&command, token_secret)).await;
+            let attempt = tokio::time::timeout_at(deadline, self.try_propose(&command, checks)).await;
             match attempt {
                 // The local replica was behind, or many writes have overtaken this one. The next attempt has a new
                 // signature.
@@ -112,7 +127,7 @@ impl Proposer {
     /// may have appended an entry.
     #[cfg(feature = "simulation")]
     pub(crate) async fn try_once(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
-        match self.try_propose(command, &[]).await {
+        match self.try_propose(command, LeaderChecks::default()).await {
             ProposeOutcome::Settled(result, _) => Some(result),
             ProposeOutcome::Elsewhere(_) | ProposeOutcome::Failed(_) => None,
         }
@@ -123,15 +138,19 @@ impl Proposer {
         // This command serves as a no-op that leaders of all versions understand: it changes nothing for an
         // administrator, and is refused for other clusters.
         let command = Command::SetAdministrator { cluster: self.cluster.clone(), administrator: true };
-        let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, &[])).await;
+        let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, LeaderChecks::default())).await;
         matches!(attempt, Ok(ProposeOutcome::Settled(_, index @ 1..)) if self.wait_until_applied(index).await)
     }
 
-    async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> ProposeOutcome {
+    async fn try_propose(&self, command: &Command, checks: LeaderChecks<'_>) -> ProposeOutcome {
         let signature = self.signer.sign(command);
-        match self.local.write(self.cluster.clone(), command.clone(), signature.clone()).await {
+        match self
+            .local
+            .write(self.cluster.clone(), command.clone(), signature.clone(), checks.replaces_declaration)
+            .await
+        {
             ProposeOutcome::Elsewhere(Some(leader)) => {
-                let attempt = self.forward(leader, command, signature, token_secret).await;
+                let attempt = self.forward(leader, command, signature, checks).await;
                 if let ProposeOutcome::Settled(_, index) = &attempt {
                     self.wait_until_applied(*index).await;
                 }
@@ -156,7 +175,7 @@ impl Proposer {
         leader: NodeId,
         command: &Command,
         signature: Option<Signature>,
-        token_secret: &[u8],
+        checks: LeaderChecks<'_>,
     ) -> ProposeOutcome {
         let metrics = self.local.raft.metrics();
         let peer = metrics.borrow().membership_config.membership().get_node(&leader).and_then(|peer| peer.0.clone());
@@ -166,7 +185,9 @@ impl Proposer {
             Err(error) => return ProposeOutcome::Failed(error.to_string()),
         };
         let signature = signature.map(signature::to_wire);
-        let mut request = Request::new(ProposeRequest { command, token_secret: token_secret.to_vec(), signature });
+        let token_secret = checks.token_secret.to_vec();
+        let replaces_declaration = checks.replaces_declaration.map(|version| version.0.to_vec()).unwrap_or_default();
+        let mut request = Request::new(ProposeRequest { command, token_secret, signature, replaces_declaration });
         let within = self.dialer.link(&peer).call_timeout(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
         // Set both timeouts: `grpc-timeout` cancels the leader's work, but does not cover connecting.
@@ -197,11 +218,18 @@ pub(crate) struct Local {
     pub(crate) writer: Writer,
     pub(crate) lineage: LineageCheck,
     pub(crate) resignations: Resignations,
+    pub(crate) in_flight: WritesInFlight,
     pub(crate) return_within: Duration,
 }
 
 impl Local {
-    async fn write(&self, origin: ClusterName, command: Command, signature: Option<Signature>) -> ProposeOutcome {
+    async fn write(
+        &self,
+        origin: ClusterName,
+        command: Command,
+        signature: Option<Signature>,
+        replaces_declaration: Option<Digest>,
+    ) -> ProposeOutcome {
         if !self.lineage.may_participate() {
             return ProposeOutcome::Failed(self.lineage.rollback_message());
         }
@@ -246,45 +274,43 @@ impl Local {
         {
             return ProposeOutcome::Settled(Err(refusal), 0);
         }
-        if let Some(gateways) = self.gateways_to_demote_first(&registry, &entry) {
-            gateways.into_iter().for_each(|id| self.resignations.record(Resignation::Departing, id));
-            return ProposeOutcome::Failed(
-                "the gateways that this removes have not handed their votes to others yet".to_owned(),
-            );
-        }
-        match self.writer.write(entry, is_urgent).await {
+        let reservation = match &entry.command {
+            Command::Declare { .. } => self.in_flight.reserve_declaration(replaces_declaration).await.map(Some),
+            _ => self.reserve_removal(&registry, &entry).await,
+        };
+        let reservation = match reservation {
+            Ok(reservation) => reservation,
+            Err(WriteObstacle::DeclarationChanged) => {
+                return ProposeOutcome::Settled(Err(Refusal::DeclarationChanged), 0);
+            }
+            Err(obstacle) => return ProposeOutcome::Failed(obstacle.to_string()),
+        };
+        match self.writer.write(entry, is_urgent, reservation).await {
             WriteOutcome::Settled(result, index) => ProposeOutcome::Settled(result, index),
             WriteOutcome::Elsewhere(leader) => ProposeOutcome::Elsewhere(leader),
             WriteOutcome::Unclear(why) => ProposeOutcome::Failed(why),
         }
     }
 
-    /// Returns the gateways that `entry` removes, if their votes must move first: the remaining voters would have no
-    /// majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
-    fn gateways_to_demote_first(&self, registry: &Registry, entry: &RegistryEntry) -> Option<BTreeSet<NodeId>> {
-        if !matches!(
-            entry.command,
-            Command::Leave { .. }
-                | Command::Fence { .. }
-                | Command::Merge { .. }
-                | Command::RemoveGateways { .. }
-                | Command::RedeemToken { .. }
-        ) {
-            return None;
-        }
-        let mut after = registry.clone();
-        after.apply(entry).ok()?;
-        let gone: BTreeSet<NodeId> =
-            registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
-        let suits_next_voters = self.resignations.begin_removal(&gone);
-        // Read after the announcement, so that no change of the voters can fall between the two checks.
+    /// Announces the removal if `entry` removes gateways. Has their votes moved first if the remaining voters would
+    /// have no majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
+    async fn reserve_removal(
+        &self,
+        registry: &Registry,
+        entry: &RegistryEntry,
+    ) -> Result<Option<WriteReservation>, WriteObstacle> {
+        let Some(gone) = removed_gateways(registry, entry) else { return Ok(None) };
         let config = self.raft.metrics().borrow().membership_config.clone();
-        let replicas = config.membership();
-        let keeps_quorum = suits_next_voters
-            && replicas.get_joint_config().iter().all(|voters| is_majority(voters, |voter| !gone.contains(voter)));
         let takes_vote = matches!(entry.command, Command::RemoveGateways { .. })
-            && replicas.voter_ids().any(|voter| gone.contains(&voter));
-        (!keeps_quorum || takes_vote).then_some(gone)
+            && config.membership().voter_ids().any(|voter| gone.contains(&voter));
+        let reserved = match takes_vote {
+            true => Err(WriteObstacle::VotesNeeded),
+            false => self.in_flight.reserve_removal(gone.clone()).await,
+        };
+        if matches!(reserved, Err(WriteObstacle::VotesNeeded)) {
+            gone.into_iter().for_each(|id| self.resignations.record(Resignation::Departing, id));
+        }
+        reserved.map(Some)
     }
 
     /// Refuses to readmit a gateway whose certificate expired more than `return_within` ago. The leader enforces its
@@ -319,6 +345,25 @@ impl Local {
         }
         Ok(())
     }
+}
+
+/// Returns the gateways that `entry` removes from `registry`, if there are any.
+fn removed_gateways(registry: &Registry, entry: &RegistryEntry) -> Option<BTreeSet<NodeId>> {
+    if !matches!(
+        entry.command,
+        Command::Leave { .. }
+            | Command::Fence { .. }
+            | Command::Merge { .. }
+            | Command::RemoveGateways { .. }
+            | Command::RedeemToken { .. }
+    ) {
+        return None;
+    }
+    let mut after = registry.clone();
+    after.apply(entry).ok()?;
+    let gone: BTreeSet<NodeId> =
+        registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
+    (!gone.is_empty()).then_some(gone)
 }
 
 /// Refuses gateway addresses that belong to a cloud's metadata service, because every other gateway would connect
@@ -374,7 +419,12 @@ impl registry_server::Registry for RegistryService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
         let origin = caller::calling_gateway(&request)?.cluster().clone();
         let proof = caller::caller_state(&request);
-        let ProposeRequest { command, token_secret, signature } = request.into_inner();
+        let ProposeRequest { command, token_secret, signature, replaces_declaration } = request.into_inner();
+        let replaces_declaration = match <[u8; 32]>::try_from(replaces_declaration) {
+            Ok(version) => Some(Digest(version)),
+            Err(other) if other.is_empty() => None,
+            Err(_) => return Err(Status::invalid_argument("replaces_declaration: expected 32 bytes")),
+        };
         let command: Command = codec::read(&command)
             .map_err(|error| Status::failed_precondition(format!("the command, to the registry's leader: {error}")))?;
         check_proposal(&command, &token_secret)?;
@@ -383,17 +433,18 @@ impl registry_server::Registry for RegistryService {
         }
         let internal = |error: serde_json::Error| Status::internal(error.to_string());
         let mut index = 0;
-        let result = match self.0.write(origin, command, signature.map(signature::from_wire)).await {
-            ProposeOutcome::Settled(settled, at) => {
-                index = at;
-                match settled {
-                    Ok(outcome) => ReplyResult::Outcome(serde_json::to_vec(&outcome).map_err(internal)?),
-                    Err(refusal) => ReplyResult::Refusal(serde_json::to_vec(&refusal).map_err(internal)?),
+        let result =
+            match self.0.write(origin, command, signature.map(signature::from_wire), replaces_declaration).await {
+                ProposeOutcome::Settled(settled, at) => {
+                    index = at;
+                    match settled {
+                        Ok(outcome) => ReplyResult::Outcome(serde_json::to_vec(&outcome).map_err(internal)?),
+                        Err(refusal) => ReplyResult::Refusal(serde_json::to_vec(&refusal).map_err(internal)?),
+                    }
                 }
-            }
-            ProposeOutcome::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
-            ProposeOutcome::Failed(why) => return Err(Status::unavailable(why)),
-        };
+                ProposeOutcome::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
+                ProposeOutcome::Failed(why) => return Err(Status::unavailable(why)),
+            };
         Ok(Response::new(ProposeReply { result: Some(result), index }))
     }
 }

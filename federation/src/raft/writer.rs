@@ -39,8 +39,12 @@ pub(crate) enum WriteOutcome {
     Unclear(String),
 }
 
+/// A value that is dropped once its write is applied, is discarded, or has become the next leader's concern.
+pub(crate) type WriteReservation = Arc<dyn Send + Sync>;
+
 struct QueuedWrite {
     entry: RegistryEntry,
+    reservation: Option<WriteReservation>,
     answer: oneshot::Sender<WriteOutcome>,
 }
 
@@ -87,14 +91,19 @@ impl Writer {
     }
 
     /// Queues a write and waits for its result. Urgent writes overtake the others.
-    pub(crate) async fn write(&self, entry: RegistryEntry, is_urgent: bool) -> WriteOutcome {
+    pub(crate) async fn write(
+        &self,
+        entry: RegistryEntry,
+        is_urgent: bool,
+        reservation: Option<WriteReservation>,
+    ) -> WriteOutcome {
         if self.closed.is_set() {
             return WriteOutcome::Elsewhere(None);
         }
         let stopped = || WriteOutcome::Unclear("this gateway is stopping".to_owned());
         let (answer, answered) = oneshot::channel();
         let queue = if is_urgent { &self.urgent } else { &self.queue };
-        if queue.send(QueuedWrite { entry, answer }).await.is_err() {
+        if queue.send(QueuedWrite { entry, reservation, answer }).await.is_err() {
             return stopped();
         }
         answered.await.unwrap_or_else(|_| stopped())
@@ -127,7 +136,8 @@ async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueue
         let Some(first) = queue.next_write().await else { return };
         // The semaphore is never closed.
         let Ok(place) = under_way.clone().acquire_owned().await else { return };
-        let batch = collect_batch(first, &mut queue);
+        let mut batch = collect_batch(first, &mut queue);
+        let reservations: Vec<_> = batch.iter_mut().filter_map(|one| one.reservation.take()).collect();
         let (entries, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.entry, one.answer)).unzip();
         if suspension.is_set() {
             reply_all(answers, || WriteOutcome::Elsewhere(None));
@@ -147,6 +157,7 @@ async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueue
                         () = wait_for_leadership_loss(term, leadership) => Err("this gateway lost the leadership of the registry"),
                     };
                     drop(place);
+                    drop(reservations);
                     match written {
                         Ok(written) => send_replies(written, answers),
                         Err(why) => reply_all(answers, || WriteOutcome::Unclear(why.to_owned())),

@@ -2,6 +2,7 @@
 
 #![allow(clippy::panic)]
 
+mod declarations;
 mod gateway;
 mod signatures;
 mod snapshots;

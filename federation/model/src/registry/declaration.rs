@@ -63,6 +63,12 @@ impl Registry {
         self.federation()?.declaration.as_ref()
     }
 
+    /// The time at which the declaration replaced another, if the audit log still has it.
+    #[must_use]
+    pub fn declared_at(&self) -> Option<UnixMillis> {
+        history::last_declaration_record(self).map(|record| record.at)
+    }
+
     /// Whether applying `declaration` would change anything.
     ///
     /// # Errors

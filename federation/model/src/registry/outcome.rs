@@ -135,6 +135,9 @@ pub enum Refusal {
         /// The cluster.
         cluster: ClusterName,
     },
+    /// A conditional declaration was meant to replace one that is not in force any more. Only the leader refuses so.
+    #[error("another declaration was applied first")]
+    DeclarationChanged,
     /// A credential or a gateway of a fenced cluster asks to be admitted.
     #[error(
         "cluster {cluster} is fenced: lift the fence with `isthmus cluster fence {cluster} --undo` in an administrator cluster, or join with a new token"

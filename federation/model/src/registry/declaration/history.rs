@@ -51,7 +51,7 @@ impl DeclarationHistory {
     pub fn updated_from(&self, registry: &Registry) -> Option<Self> {
         let before = if let DeclarationState::Applied(_, since) = self.fate { Some(since) } else { None };
         let fate = if registry.declaration()? == self.configured.as_ref()? {
-            let since = last_declaration_record(registry).map(|record| record.at).or(before);
+            let since = registry.declared_at().or(before);
             DeclarationState::Applied(registry.lineage().copied(), since.unwrap_or_default())
         } else if before.is_some() && !self.was_rolled_back_in(registry) {
             DeclarationState::Replaced
@@ -59,6 +59,13 @@ impl DeclarationHistory {
             self.fate
         };
         (fate != self.fate).then(|| Self { fate, ..self.clone() })
+    }
+
+    /// Returns the history after a confirmed write of the declaration to `before`. Another gateway may replace the
+    /// declaration before this one sees it in force.
+    #[must_use]
+    pub fn after_write_to(self, before: &Registry) -> Self {
+        Self { fate: DeclarationState::Applied(before.lineage().copied(), before.time()), ..self }
     }
 
     /// Whether a takeover or a restore has rolled back to an earlier declaration. A missing audit record is no evidence
@@ -93,7 +100,7 @@ impl DeclarationHistory {
     }
 }
 
-fn last_declaration_record(registry: &Registry) -> Option<&AuditRecord> {
+pub(super) fn last_declaration_record(registry: &Registry) -> Option<&AuditRecord> {
     registry.audit().iter().rfind(|record| record.event == AuditEvent::Declared)
 }
 

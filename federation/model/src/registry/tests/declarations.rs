@@ -251,3 +251,15 @@ fn only_a_declaration_that_is_newer_replaces_another() {
     assert!(applies_at_start(&mut new, 1, &mut east, &newer), "the takeover had lost it");
     assert!(!applies_at_start(&mut new, 2, &mut west, &older), "a restart");
 }
+
+#[test]
+fn declaration_that_is_replaced_before_its_gateway_sees_it_does_not_return() {
+    let mut fed = Federated::with_two_keepers();
+    let wide = declaration_with([credential(9, "shop", Guest, false)]);
+    let changed = DeclarationHistory::at_start(Some(DeclarationHistory::at_start(None, None)), Some(wide.clone()));
+    let before = fed.registry.clone();
+    fed.changes("us-east", declare(&wide));
+    fed.changes("us-east", declare(&declaration_with([])));
+    assert!(changed.should_apply(&fed.registry, FOUNDER));
+    assert!(!changed.after_write_to(&before).should_apply(&fed.registry, FOUNDER));
+}
