@@ -34,6 +34,7 @@ use isthmus_identity::LiveIdentity;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::exposure::KeyHolders;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::Outcome;
 #[cfg(feature = "simulation")]
@@ -193,6 +194,12 @@ impl Handle {
         &self.0.context.peer_protocols
     }
 
+    /// Returns the clusters that this gateway knows to have had a root's key.
+    #[must_use]
+    pub fn key_holders(&self) -> KeyHolders {
+        self.0.context.key_holders.lock().clone()
+    }
+
     /// Channels to other gateways.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
@@ -217,6 +224,8 @@ impl LocalReplica {
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(supervisor.clone().resume_after_errors()));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow::follow_takeovers(supervisor.clone())));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::persist_protocols(supervisor.context.clone())));
+        let key_holders = records::persist_key_holders(supervisor.context.clone());
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(key_holders));
         tasks.spawn(
             shutdown.clone().run_until_cancelled_owned(announce::ask_for_heartbeats(supervisor.context.clone())),
         );

@@ -22,6 +22,7 @@ mod exhaustion;
 mod extension;
 mod failover;
 mod federation;
+mod former_members;
 mod guides;
 mod halves;
 mod hostile;

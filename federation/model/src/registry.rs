@@ -12,6 +12,7 @@ pub mod declaration;
 pub mod departure;
 pub mod exporters;
 pub mod exports;
+pub mod exposure;
 pub mod former_role;
 pub mod import;
 mod keepers;

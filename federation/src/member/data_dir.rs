@@ -223,6 +223,11 @@ impl DataDir {
         self.path.join("affinity.json")
     }
 
+    /// The path of the file with the clusters that have had a root's key.
+    pub(crate) fn key_holders_path(&self) -> PathBuf {
+        self.path.join("key-holders.json")
+    }
+
     /// The path of the file with the history of the configuration's `declare` section.
     pub(crate) fn declaration_path(&self) -> PathBuf {
         self.path.join("declaration.json")

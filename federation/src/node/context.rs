@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::StreamExt;
 use isthmus_identity::{LiveIdentity, OpeningKey};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::exposure::KeyHolders;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_settings::registry::{GatewayAddresses, GatewayName};
 use isthmus_wire::peer::{Choice, Greeting};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +40,7 @@ pub(super) struct NodeContext {
     pub(super) status: watch::Sender<RegistryStatus>,
     pub(super) resignations: Resignations,
     pub(super) peer_protocols: PeerProtocols,
+    pub(super) key_holders: Mutex<KeyHolders>,
     pub(super) is_stopping: AtomicBool,
     /// The operator's last choice of a registry to follow (`isthmus registry follow`) at this gateway.
     pub(super) choice: watch::Sender<Option<Choice>>,
@@ -62,6 +65,7 @@ impl NodeContext {
         // Ignore a damaged file: it is rewritten later.
         let last_spoken = member.data.read_json(&member.data.protocols_path()).ok().flatten().unwrap_or_default();
         let spoken_at = member.data.read_json(&member.data.protocol_times_path()).ok().flatten().unwrap_or_default();
+        let key_holders = member.data.read_json(&member.data.key_holders_path()).ok().flatten().unwrap_or_default();
         Self {
             node: member.node,
             name: member.name.clone(),
@@ -74,6 +78,7 @@ impl NodeContext {
             status: watch::Sender::default(),
             resignations: Resignations::default(),
             peer_protocols: PeerProtocols::restore(last_spoken, &spoken_at),
+            key_holders: Mutex::new(key_holders),
             is_stopping: AtomicBool::default(),
             choice: watch::Sender::default(),
             shutdown,

@@ -50,6 +50,24 @@ pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver
     }
 }
 
+/// Records the clusters that get a root's key, and saves them in the data directory.
+pub(super) async fn persist_key_holders(context: Arc<NodeContext>) {
+    let mut registry = context.registry.subscribe();
+    loop {
+        let noted = registry.borrow_and_update().clone();
+        let mut holders = context.key_holders.lock().clone();
+        if holders.update(&noted) {
+            context.key_holders.lock().clone_from(&holders);
+            if let Err(error) = context.data.write_json(&context.data.key_holders_path(), &holders) {
+                tracing::warn!(%error, "cannot save the holders of the root's key in the data directory");
+            }
+        }
+        if registry.wait_for(|registry| registry.trust() != noted.trust()).await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Saves the members' protocol versions in the data directory whenever they change.
 pub(super) async fn persist_protocols(context: Arc<NodeContext>) {
     let data = &context.data;

@@ -4,7 +4,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::audit::AuditRecord;
 use isthmus_model::registry::terms::TermsChange;
-use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::registry::token::{ClusterRole, TokenId};
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +65,12 @@ pub struct MembershipChanged {
     pub cluster: ClusterName,
     /// False if nothing changed.
     pub changed: bool,
+    /// Whether the change takes the right to the root's key from a cluster that is known to have had that key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_had_root_key: bool,
+    /// The open tokens that the fenced or untrusted cluster has used, and with which it can join under another name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open_tokens: Vec<TokenId>,
 }
 
 /// The gateways to remove, or those that were removed: `{"gateways":["us-west/gw-3"]}`.

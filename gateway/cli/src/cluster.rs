@@ -243,11 +243,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             change(asker, &cluster, &MembershipChange::Leave {}).await
         }
         Command::Fence { cluster, reason: Some(why), .. } => {
-            change(asker, &cluster, &MembershipChange::Fence { why }).await?;
-            notify(format_args!(
-                "isthmus: if {cluster} is stolen and has ever been a keeper, it has the root's key: see docs/how-to/rotate-the-root.md"
-            ));
-            Ok(())
+            change(asker, &cluster, &MembershipChange::Fence { why }).await
         }
         Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
         Command::SetRole { cluster, role } => change(asker, &cluster, &MembershipChange::Role { role }).await,
@@ -282,7 +278,7 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         MembershipChange::Administer { administrator: true } => "an administrator",
         MembershipChange::Administer { administrator: false } => "no administrator",
     };
-    asker.print(answer, |changed: &MembershipChanged| {
+    asker.print(answer.clone(), |changed: &MembershipChanged| {
         let cluster = &changed.cluster;
         match (change, changed.changed) {
             (_, false) => format!("cluster {cluster} is {done} already\n"),
@@ -297,7 +293,32 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
             }
             _ => format!("cluster {cluster} is {done}\n"),
         }
-    })
+    })?;
+    if let Ok(changed) = serde_json::from_value(answer) {
+        advise_on_secrets(change, &changed);
+    }
+    Ok(())
+}
+
+/// Names the secrets that a cluster still has after `change`, and the commands that make them useless.
+fn advise_on_secrets(change: &MembershipChange, changed: &MembershipChanged) {
+    let MembershipChanged { cluster, has_had_root_key, open_tokens, .. } = changed;
+    let is_fence = matches!(change, MembershipChange::Fence { .. });
+    let is_distrusted = is_fence || *change == MembershipChange::Role { role: ClusterRole::Untrusted };
+    if *has_had_root_key {
+        let advice = if is_distrusted { "Replace" } else { "If you do not trust it, replace" };
+        notify(format_args!("isthmus: {cluster} has had the root's key. {advice} the root: isthmus ca rotate"));
+    } else if is_fence {
+        // The gateway may not know a keeper of the time before its own join or upgrade.
+        notify(format_args!(
+            "isthmus: if {cluster} is stolen and has ever been a keeper, it has the root's key: see docs/how-to/rotate-the-root.md"
+        ));
+    }
+    for id in open_tokens {
+        notify(format_args!(
+            "isthmus: {cluster} can join under another name with a token that is still open: isthmus token delete {id}"
+        ));
+    }
 }
 
 pub(super) fn describe_role(role: ClusterRole) -> String {

@@ -1,6 +1,6 @@
 //! Membership changes (drain, evacuate, leave, fence, set administrators) and the audit log.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Json;
 use axum::body::Bytes;
@@ -16,6 +16,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeRecord;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::removal::LOST_GATEWAY_GRACE;
+use isthmus_model::registry::token::{ClusterRole, Token, TokenId};
 
 use super::failure::{AdminError, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
@@ -31,7 +32,7 @@ pub(super) async fn change(
     change: api::MembershipChange,
 ) -> Result<api::MembershipChanged, AdminError> {
     let leaves = matches!(change, api::MembershipChange::Leave {});
-    let command = match change {
+    let command = match change.clone() {
         api::MembershipChange::Drain { draining } => Command::Drain { cluster: cluster.clone(), draining },
         api::MembershipChange::Evacuate { percent } => Command::Evacuate { cluster: cluster.clone(), percent },
         api::MembershipChange::Leave {} => Command::Leave { cluster: cluster.clone() },
@@ -50,7 +51,19 @@ pub(super) async fn change(
     };
     let changed = outcome? != Outcome::Unchanged;
     tracing::info!(%cluster, changed, "an operator changed the membership of a cluster");
-    Ok(api::MembershipChanged { cluster, changed })
+
+    let now = state.read(SystemTime::now().into());
+    let has_had_root_key = takes_root_key(&change) && now.key_holders.includes(&cluster, &now.registry);
+    let open_tokens = now.tokens_that_undo(&change, &cluster);
+    Ok(api::MembershipChanged { cluster, changed, has_had_root_key, open_tokens })
+}
+
+fn takes_root_key(change: &api::MembershipChange) -> bool {
+    match change {
+        api::MembershipChange::Role { role } => *role != ClusterRole::Keeper,
+        api::MembershipChange::Leave {} | api::MembershipChange::Fence { .. } => true,
+        _ => false,
+    }
 }
 
 /// Removes gateways that do not answer.
@@ -103,6 +116,19 @@ async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> R
 }
 
 impl GatewaySnapshot {
+    /// Returns the open tokens that `cluster` has used, and with which it could escape `change` under another name.
+    fn tokens_that_undo(&self, change: &api::MembershipChange, cluster: &ClusterName) -> Vec<TokenId> {
+        let undoes = |id: &TokenId| match change {
+            api::MembershipChange::Fence { .. } => true,
+            api::MembershipChange::Role { role: ClusterRole::Untrusted } => {
+                self.registry.token(id).is_ok_and(Token::admits_trusted_clusters)
+            }
+            _ => false,
+        };
+        let users = self.registry.users_of_open_tokens(self.now).into_iter();
+        users.filter(|(user, id)| *user == cluster && undoes(id)).map(|(_, id)| id.clone()).collect()
+    }
+
     /// Returns the audit log of membership and trust changes.
     pub(super) fn audit(&self) -> api::Audit {
         api::Audit { records: self.registry.audit().iter().cloned().collect() }

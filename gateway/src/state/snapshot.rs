@@ -4,6 +4,7 @@ mod availability;
 mod clusters;
 mod declaration;
 mod exports;
+mod exposure;
 mod instances;
 mod issuance;
 mod machines;
@@ -25,13 +26,14 @@ pub(crate) use issuance::is_offline;
 use isthmus_api as api;
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
 use isthmus_config::{CatalogSource, GatewayConfig};
-use isthmus_federation::RegistryStatus;
 use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::status::Role;
+use isthmus_federation::{Handle, RegistryStatus};
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::exposure::KeyHolders;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
@@ -63,6 +65,8 @@ pub(crate) struct GatewaySnapshot {
     pub(crate) now: UnixMillis,
     /// Whether the gateway runs on Kubernetes, so that advice can use `kubectl` and the chart.
     pub(crate) is_in_pod: bool,
+    /// The clusters that have had a root's key.
+    pub(crate) key_holders: KeyHolders,
     /// Why sidecars were refused, by workload address.
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
@@ -100,6 +104,7 @@ impl AdminState {
             vips: self.vips.borrow().clone(),
             now,
             is_in_pod: self.pod.is_some(),
+            key_holders: self.replica.as_ref().map(Handle::key_holders).unwrap_or_default(),
             refused: self.refused.reasons(),
             paths: self.paths.report(),
             istiod: self.istiod.as_ref().and_then(Istiod::failure),
@@ -255,6 +260,7 @@ impl GatewaySnapshot {
             .chain(manifests)
             .chain(self.missing_backends())
             .chain(self.missing_keepers())
+            .chain(self.exposure_problems())
             .chain(self.shared_exports());
         let problems = problems.chain(self.export_conflicts()).chain(self.membership_problems());
         let problems = problems.chain(self.residency_problems()).collect();

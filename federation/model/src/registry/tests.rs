@@ -3,6 +3,7 @@
 
 mod declarations;
 mod departures;
+mod exposure;
 mod flood;
 mod form;
 mod former_roles;
