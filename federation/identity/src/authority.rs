@@ -13,7 +13,7 @@ use aws_lc_rs::rand;
 use isthmus_model::name::spiffe::SpiffeId;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType,
-    SerialNumber,
+    SerialNumber, SigningKey,
 };
 use rustls::pki_types::CertificateDer;
 
@@ -23,7 +23,6 @@ pub use root::RootAuthority;
 
 use crate::certificate::ValidityPeriod;
 use crate::error::IdentityError;
-use crate::key::{KeyMaterial, PrivateKey};
 use crate::request::requested_key;
 
 /// The tolerated clock difference between two machines. Certificates are backdated by this much, and the verifier
@@ -84,11 +83,8 @@ fn named(organization: &str, common_name: String) -> DistinguishedName {
 }
 
 /// rcgen's view of an authority. Parsed for every signature, which costs less than the signature.
-fn issuer<'a>(
-    certificate: &'a CertificateDer<'_>,
-    key: &'a PrivateKey,
-) -> Result<Issuer<'static, &'a KeyMaterial>, IdentityError> {
-    Issuer::from_ca_cert_der(certificate, key.material()).map_err(|_| IdentityError::Crypto("reading the authority"))
+fn issuer<K: SigningKey>(certificate: &CertificateDer<'_>, key: K) -> Result<Issuer<'static, K>, IdentityError> {
+    Issuer::from_ca_cert_der(certificate, key).map_err(|_| IdentityError::Crypto("reading the authority"))
 }
 
 /// Signs an X.509-SVID for the key in `csr`. Nothing else is taken from the CSR.
@@ -96,7 +92,7 @@ fn sign_leaf(
     csr: &[u8],
     id: &SpiffeId,
     mut params: CertificateParams,
-    issuer: &Issuer<'static, &KeyMaterial>,
+    issuer: &Issuer<'static, impl SigningKey>,
 ) -> Result<Vec<u8>, IdentityError> {
     let key = requested_key(csr)?;
     params.is_ca = IsCa::ExplicitNoCa;

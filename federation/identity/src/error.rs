@@ -11,6 +11,7 @@ use isthmus_model::name::{FederationDomain, NameError, TrustDomain};
 
 use crate::certificate::CERTIFICATE_LEN_MAX;
 use crate::request::CSR_LEN_MAX;
+use crate::signer::SignerError;
 use crate::verify::{CHAIN_LEN_MAX, ROOTS_MAX};
 
 /// The reason why a local key, a certificate or a signing request cannot be used.
@@ -56,6 +57,20 @@ pub enum IdentityError {
     /// The certificate was issued for another key.
     #[error("the certificate does not belong to the private key: restore both from the same backup")]
     KeyMismatch,
+    /// A root's external signer cannot be used.
+    #[error("the signer {program} {source}", program = program.display())]
+    Signer {
+        /// The signer's path.
+        program: PathBuf,
+        /// Its failure.
+        source: SignerError,
+    },
+    /// A root's directory has both a key file and a signer.
+    #[error("it has both root.key and a signer: remove the one that is not to sign")]
+    KeyAndSigner,
+    /// A key behind an external signer cannot be sealed.
+    #[error("the root's key stays with its signer, and cannot be sealed: use it as an offline root")]
+    KeyNotExportable,
     /// A certificate signing request was refused.
     #[error("the certificate request was refused: {0}")]
     Request(#[from] RequestError),

@@ -7,8 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use data_encoding::BASE64;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;
@@ -106,6 +106,12 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     let pem = read_pem(path, Secrecy::World)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     all.map_err(|_| IdentityError::FileContent { path: path.to_owned(), expected: "PEM certificates" })
+}
+
+/// Reads a public key (SubjectPublicKeyInfo) in PEM or, failing that, takes the file for DER.
+pub(crate) fn read_public_key(path: &Path) -> Result<Vec<u8>, IdentityError> {
+    let content = read_pem(path, Secrecy::World)?;
+    Ok(SubjectPublicKeyInfoDer::from_pem_slice(&content).map_or_else(|_| content.to_vec(), |der| der.to_vec()))
 }
 
 /// Writes a certificate as PEM.

@@ -16,6 +16,8 @@ use crate::verify::{PeerUsage, TrustBundle};
 
 /// The AlgorithmIdentifier of ecdsa-with-SHA256, DER (RFC 5758 §3.2). P-256 keys sign with this algorithm.
 const ECDSA_WITH_SHA256: &[u8] = &[0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
+/// The same for ecdsa-with-SHA384, with which P-384 keys sign.
+const ECDSA_WITH_SHA384: &[u8] = &[0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03];
 
 /// Checks that the root (DER) of `federation` issued `certificates` for the `requests` of gateway `id`. Returns them
 /// with `not_after` read from the certificates themselves.
@@ -53,7 +55,8 @@ pub fn check_issued(
     if domain != id.trust_domain {
         return Err(cluster(format!("it is for {domain}, not for {}", id.trust_domain)));
     }
-    let plain = ends_with_signature(&certificates.intermediate.0, &intermediate.signature_value.data);
+    let algorithm = if certificate::has_p256_key(&signer) { ECDSA_WITH_SHA256 } else { ECDSA_WITH_SHA384 };
+    let plain = ends_with_signature(&certificates.intermediate.0, algorithm, &intermediate.signature_value.data);
     let signed = plain && intermediate.verify_signature(Some(signer.public_key())).is_ok();
     if !signed || intermediate.issuer().as_raw() != signer.subject().as_raw() {
         return Err(bad_intermediate("it is not signed by the federation's root"));
@@ -71,10 +74,10 @@ pub fn check_issued(
 
 /// Whether the certificate's unsigned tail (algorithm and signature) is encoded exactly as our signer writes it. Other
 /// parsers are stricter about it than x509-parser, and would refuse all of the cluster's workloads.
-fn ends_with_signature(der: &[u8], signature: &[u8]) -> bool {
+fn ends_with_signature(der: &[u8], algorithm: &[u8], signature: &[u8]) -> bool {
     // A BIT STRING of at most 127 bytes has one length byte; then none of its bits are unused (X.690 §8.6).
     let Ok(length @ ..=0x7f) = u8::try_from(signature.len() + 1) else { return false };
-    let end = [ECDSA_WITH_SHA256, &[0x03, length, 0], signature].concat();
+    let end = [algorithm, &[0x03, length, 0], signature].concat();
     der.ends_with(&end)
 }
 

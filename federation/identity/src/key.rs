@@ -7,7 +7,8 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1, EcdsaKeyPair, KeyPair,
+    UnparsedPublicKey,
 };
 use isthmus_model::value::digest::Digest;
 use rcgen::{CertificateParams, DistinguishedName, PublicKeyData};
@@ -31,6 +32,12 @@ pub fn sha256(bytes: &[u8]) -> Digest {
 #[must_use]
 pub fn has_signed(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(message, signature).is_ok()
+}
+
+/// Like [`has_signed`], for a root's key, which may also be on P-384.
+pub(crate) fn has_root_signed(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    has_signed(key, message, signature)
+        || UnparsedPublicKey::new(&ECDSA_P384_SHA384_ASN1, key).verify(message, signature).is_ok()
 }
 
 /// Returns 32 cryptographically random bytes.
@@ -121,8 +128,16 @@ impl PrivateKey {
     }
 
     pub(crate) fn csr_with_sans(&self, names: Vec<rcgen::SanType>) -> Result<Vec<u8>, IdentityError> {
+        self.csr_with(DistinguishedName::new(), names)
+    }
+
+    pub(crate) fn csr_with(
+        &self,
+        subject: DistinguishedName,
+        names: Vec<rcgen::SanType>,
+    ) -> Result<Vec<u8>, IdentityError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name = subject;
         params.subject_alt_names = names;
         let request = params.serialize_request(self.material()).map_err(|_| IdentityError::Crypto("signing"))?;
         Ok(request.der().to_vec())

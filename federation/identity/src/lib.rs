@@ -6,7 +6,8 @@
 //! (X.509-SVIDs) of the cluster's workloads, never a gateway's. [`TrustBundle::verify`] is the only place where a
 //! peer's certificates become an identity, and [`Verified`] is the only proof of that.
 //!
-//! The federation uses ECDSA on P-256 with SHA-256, and TLS 1.3 only. All cryptography comes from aws-lc-rs.
+//! The federation uses ECDSA on P-256 with SHA-256, and TLS 1.3 only. Only a root behind an external signer may be on
+//! P-384. All cryptography comes from aws-lc-rs.
 //!
 //! Deliberately absent: revocation lists (lifetimes are short, and the registry revokes a cluster's keys), session
 //! resumption (see [`tls`]) and host name verification (identities are SPIFFE IDs, never DNS names). Callers pass the
@@ -24,7 +25,9 @@ pub mod issued;
 pub mod key;
 pub mod keyring;
 mod request;
+mod root_key;
 pub mod sealing;
+pub mod signer;
 pub mod stored;
 pub mod succession;
 pub mod takeover;

@@ -10,7 +10,8 @@ use isthmus_model::value::digest::Digest;
 
 use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
-use crate::key::{PrivateKey, has_signed, sha256};
+use crate::key::{PrivateKey, has_root_signed, sha256};
+use crate::root_key::RootKey;
 use crate::verify::{PeerUsage, TrustBundle};
 
 /// Returns the text to sign. Its prefix distinguishes it from certificates and handshakes. It names the federation,
@@ -28,6 +29,15 @@ pub fn sign(
     root: &[u8],
     signer: &[u8],
     key: &PrivateKey,
+) -> Result<Succession, IdentityError> {
+    sign_with(federation, root, signer, &RootKey::Local(key.clone()))
+}
+
+pub(crate) fn sign_with(
+    federation: &FederationDomain,
+    root: &[u8],
+    signer: &[u8],
+    key: &RootKey,
 ) -> Result<Succession, IdentityError> {
     let signature = key.sign(text_to_sign(federation, root).as_bytes())?.into();
     Ok(Succession { root: root.to_vec().into(), signer: signer.to_vec().into(), signature })
@@ -68,7 +78,7 @@ impl SuccessionVerifier<'_> {
             Some(verified.not_after() > self.as_of && self.signers.contains(&verified.id().trust_domain.cluster))
         };
         (signer.0 == old || is_deputy() == Some(true))
-            && has_signed(parsed.public_key().raw, text_to_sign(self.federation, &root.0).as_bytes(), &signature.0)
+            && has_root_signed(parsed.public_key().raw, text_to_sign(self.federation, &root.0).as_bytes(), &signature.0)
     }
 }
 

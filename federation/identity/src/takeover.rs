@@ -3,7 +3,8 @@
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 
 use crate::error::IdentityError;
-use crate::key::{PrivateKey, has_signed, sha256};
+use crate::key::{has_root_signed, sha256};
+use crate::root_key::RootKey;
 
 /// Returns the text to sign. The same key signs certificates, but the text cannot be mistaken for a certificate, which
 /// begins with a DER sequence tag.
@@ -12,7 +13,7 @@ fn text_to_sign(Takeover { federation, cluster, node, replaces, revision, lineag
     format!("isthmus takeover\n{federation}\n{cluster}\n{node}\n{replaces}\n{revision}\n{lineage}\n{root}")
 }
 
-pub(crate) fn sign(key: &PrivateKey, takeover: Takeover) -> Result<SignedTakeover, IdentityError> {
+pub(crate) fn sign(key: &RootKey, takeover: Takeover) -> Result<SignedTakeover, IdentityError> {
     if key.digest() != takeover.root {
         return Err(IdentityError::KeyMismatch);
     }
@@ -23,7 +24,7 @@ pub(crate) fn sign(key: &PrivateKey, takeover: Takeover) -> Result<SignedTakeove
 /// Returns the takeover if the root that it names has signed it.
 #[must_use]
 pub fn verify(SignedTakeover { takeover, key, signature }: &SignedTakeover) -> Option<&Takeover> {
-    (sha256(&key.0) == takeover.root && has_signed(&key.0, text_to_sign(takeover).as_bytes(), &signature.0))
+    (sha256(&key.0) == takeover.root && has_root_signed(&key.0, text_to_sign(takeover).as_bytes(), &signature.0))
         .then_some(takeover)
 }
 
@@ -32,10 +33,11 @@ mod tests {
     use isthmus_model::value::digest::Digest;
 
     use super::*;
+    use crate::key::PrivateKey;
 
     #[test]
     fn the_signature_covers_every_field_and_needs_the_named_root() {
-        let [root, other] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
+        let [root, other] = [(); 2].map(|()| RootKey::Local(PrivateKey::generate().expect("a key")));
         let federation = "acme.mesh".parse().expect("valid");
         let cluster = "us-west".parse().expect("valid");
         let takeover = Takeover {

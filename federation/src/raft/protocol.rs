@@ -44,6 +44,8 @@ pub const LATEST: u32 = 7;
 
 /// The protocol that added the portable hash for the session affinity of exported services.
 pub(crate) const PORTABLE_AFFINITY: u32 = 7;
+/// The protocol whose gateways accept takeovers and returns that a root on P-384 has signed.
+pub const P384_ROOTS: u32 = 7;
 /// The protocol version that added per-cluster terms (`SetTerms`), and [further commands](Command::needs_protocol_6).
 pub const TERMS: u32 = 6;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.

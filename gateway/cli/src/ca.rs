@@ -45,7 +45,7 @@ pub(super) enum Command {
         #[arg(long, conflicts_with = "clusters")]
         undo: bool,
     },
-    /// Make a root and keep its key in a directory of this machine
+    /// Make a root whose key is in a directory of this machine, or in an HSM or a KMS
     #[command(after_help = create::EXAMPLES)]
     Create(create::Args),
 }

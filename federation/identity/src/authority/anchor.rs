@@ -22,29 +22,27 @@ pub const ROOT_VALIDITY_LEFT_MIN: Duration = INTERMEDIATE_LIFETIME.saturating_mu
 pub struct RootCertificate {
     der: Vec<u8>,
     key: Digest,
+    is_p384: bool,
 }
 
 impl RootCertificate {
-    /// Checks a DER certificate. It must be a CA that may sign intermediates, have a P-256 key and no name constraints,
-    /// be valid from `now` for [`ROOT_VALIDITY_LEFT_MIN`], and not be made for another federation.
+    /// Checks a DER certificate. It must be a CA that may sign intermediates, have a P-256 or P-384 key and no name
+    /// constraints, be valid from `now` for [`ROOT_VALIDITY_LEFT_MIN`], and not be made for another federation.
     ///
     /// # Errors
     /// [`IdentityError::Certificate`] with the first check that failed.
     pub fn new(der: Vec<u8>, federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
-        let key = {
+        let (key, is_p384) = {
             let parsed = certificate::parse(&der).map_err(flawed)?;
             certificate::check_root(&parsed).map_err(flawed)?;
-            if !certificate::has_p256_key(&parsed) {
-                return Err(flawed("its key is not ECDSA on P-256"));
-            }
             if let Some(other) = made_for(&parsed).filter(|made_for| made_for != federation) {
                 return Err(flawed(&format!("it was made for the federation {other}")));
             }
             check_validity(ValidityPeriod::of(&parsed), now).map_err(|reason| flawed(&reason))?;
-            certificate::key_digest(&parsed)
+            (certificate::key_digest(&parsed), !certificate::has_p256_key(&parsed))
         };
-        Ok(Self { der, key })
+        Ok(Self { der, key, is_p384 })
     }
 
     /// Reads the first certificate of a PEM file, and checks it.
@@ -59,6 +57,12 @@ impl RootCertificate {
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
+    }
+
+    /// Whether its key is on P-384, which only an external signer can sign with.
+    #[must_use]
+    pub fn is_p384(&self) -> bool {
+        self.is_p384
     }
 
     /// SHA-256 of its key (SPKI).
@@ -111,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn root_must_be_a_long_lived_p256_ca_that_may_sign_intermediates() {
+    fn root_must_be_a_long_lived_ecdsa_ca_that_may_sign_intermediates() {
         let now = SystemTime::now();
         let key = KeyPair::generate().expect("made");
         let until = now + 2 * ROOT_VALIDITY_LEFT_MIN;
@@ -129,7 +133,10 @@ mod tests {
         let mute = |params: &mut CertificateParams| params.key_usages = vec![KeyUsagePurpose::CrlSign];
         refused(authority(&key, now - DAY, until, mute), now, "does not include signing certificates");
         let longer = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).expect("made");
-        refused(authority(&longer, now - DAY, until, |_| {}), now, "not ECDSA on P-256");
+        let longer = RootCertificate::new(authority(&longer, now - DAY, until, |_| {}), &federation_domain(), now);
+        assert!(longer.expect("accepted").is_p384() && !good.is_p384());
+        let edwards = KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("made");
+        refused(authority(&edwards, now - DAY, until, |_| {}), now, "not ECDSA on P-256");
         refused(vec![0x30, 0], now, "not X.509");
         let other = RootAuthority::create(&"other.mesh".parse().expect("valid"), now).expect("made");
         refused(other.certificate().to_vec(), now, "made for the federation other.mesh");

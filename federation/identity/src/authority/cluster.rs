@@ -99,7 +99,7 @@ impl ClusterAuthority {
         if let Some(token) = voucher {
             params.distinguished_name.push(DnType::CommonName, certificate::voucher_name(token));
         }
-        let leaf = sign_leaf(csr, id, params, &issuer(&self.certificate, &self.key)?)?;
+        let leaf = sign_leaf(csr, id, params, &issuer(&self.certificate, self.key.material())?)?;
         Ok(vec![leaf, self.certificate.to_vec()])
     }
 }

@@ -21,15 +21,18 @@ use crate::error::IdentityError;
 use crate::file;
 use crate::key::PrivateKey;
 use crate::request::requested_key;
+use crate::root_key::RootKey;
 use crate::sealing::{OpeningKey, seal};
 
 const KEY_FILE: &str = "root.key";
+/// The program that takes the place of the key file.
+const SIGNER_FILE: &str = "signer";
 const CERTIFICATE_FILE: &str = "root.crt";
 
 /// A federation's root key and its certificate.
 #[derive(Debug)]
 pub struct RootAuthority {
-    key: PrivateKey,
+    key: RootKey,
     certificate: CertificateDer<'static>,
     federation: FederationDomain,
     window: ValidityPeriod,
@@ -41,14 +44,34 @@ impl RootAuthority {
     /// # Errors
     /// [`IdentityError::Crypto`] when the cryptographic library fails.
     pub fn create(federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
-        let key = PrivateKey::generate()?;
+        Self::self_signed(federation, RootKey::Local(PrivateKey::generate()?), now)
+    }
+
+    /// Like [`create`](Self::create), for the key of the signer in `dir`. The file `public_key` has its public half.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or the signer gives no signature of that key.
+    pub fn create_with_signer(
+        federation: &FederationDomain,
+        dir: &Path,
+        public_key: &Path,
+        now: SystemTime,
+    ) -> Result<Self, IdentityError> {
+        let key = RootKey::external(&dir.join(SIGNER_FILE), &file::read_public_key(public_key)?)?;
+        Self::self_signed(federation, key, now)
+    }
+
+    fn self_signed(federation: &FederationDomain, key: RootKey, now: SystemTime) -> Result<Self, IdentityError> {
         let mut params = params_with_validity(now, ROOT_LIFETIME, None)?;
         params.not_before -= CLOCK_CORRECTION_MAX;
         params.distinguished_name = named(federation.as_str(), common_name_of(federation));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = params.self_signed(key.material()).map_err(|_| IdentityError::Crypto("signing"))?;
-        Self::new(federation.clone(), key, certificate.der().to_vec())
+        let certificate = key.sign_certificate(|signer| {
+            let certificate = params.self_signed(signer).map_err(|_| IdentityError::Crypto("signing"))?;
+            Ok(certificate.der().to_vec())
+        })?;
+        Self::with_key(federation.clone(), key, certificate)
     }
 
     /// Uses an existing root of `federation`: one that was kept offline or sealed, or an operator's own CA. The
@@ -57,6 +80,10 @@ impl RootAuthority {
     /// # Errors
     /// When the certificate is not a CA that may sign intermediates, or does not match the key.
     pub fn new(federation: FederationDomain, key: PrivateKey, certificate: Vec<u8>) -> Result<Self, IdentityError> {
+        Self::with_key(federation, RootKey::Local(key), certificate)
+    }
+
+    fn with_key(federation: FederationDomain, key: RootKey, certificate: Vec<u8>) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
         let certificate = CertificateDer::from(certificate);
         let window = {
@@ -70,13 +97,23 @@ impl RootAuthority {
         Ok(Self { key, certificate, federation, window })
     }
 
-    /// Reads `root.key` and `root.crt`.
+    /// Reads `root.crt`, and `root.key` unless the program [`signer`](crate::signer) takes its place. Every command
+    /// that signs with an offline root gets it here.
     ///
     /// # Errors
-    /// As [`PrivateKey::load`] and [`Self::new`].
+    /// As [`PrivateKey::load`] and [`Self::new`], or when the signer's file is unsuitable.
     pub fn load(dir: &Path, federation: FederationDomain) -> Result<Self, IdentityError> {
-        let key = PrivateKey::load(&dir.join(KEY_FILE))?;
-        Self::new(federation, key, file::read_certificate(&dir.join(CERTIFICATE_FILE))?.to_vec())
+        let certificate = file::read_certificate(&dir.join(CERTIFICATE_FILE))?.to_vec();
+        if !Self::has_signer(dir) {
+            return Self::new(federation, PrivateKey::load(&dir.join(KEY_FILE))?, certificate);
+        }
+        if dir.join(KEY_FILE).exists() {
+            return Err(IdentityError::KeyAndSigner);
+        }
+
+        let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
+        let public_key = certificate::parse(&certificate).map_err(flawed)?.public_key().raw.to_vec();
+        Self::with_key(federation, RootKey::external(&dir.join(SIGNER_FILE), &public_key)?, certificate)
     }
 
     /// Loads an operator's own root or subordinate CA for a federation that is about to be founded.
@@ -116,12 +153,19 @@ impl RootAuthority {
         dir.join(KEY_FILE).exists() || dir.join(CERTIFICATE_FILE).exists()
     }
 
+    /// Whether `dir` contains a signer, or a link to one.
+    #[must_use]
+    pub fn has_signer(dir: &Path) -> bool {
+        dir.join(SIGNER_FILE).symlink_metadata().is_ok_and(|entry| !entry.is_dir())
+    }
+
     /// Seals the key to gateway `node`, which alone can [`unseal`](Self::unseal) it.
     ///
     /// # Errors
-    /// [`IdentityError::Crypto`].
+    /// [`IdentityError::Crypto`], or [`IdentityError::KeyNotExportable`].
     pub fn seal(&self, node: NodeId, to: &SealingKey) -> Result<Envelope, IdentityError> {
-        seal(to, self.key.pkcs8(), context(&self.federation, &self.digest(), node).as_bytes())
+        let RootKey::Local(key) = &self.key else { return Err(IdentityError::KeyNotExportable) };
+        seal(to, key.pkcs8(), context(&self.federation, &self.digest(), node).as_bytes())
     }
 
     /// Decrypts the key that was sealed to gateway `node`, and checks that it matches the root certificate.
@@ -140,13 +184,15 @@ impl RootAuthority {
         Self::new(federation.clone(), PrivateKey::from_pkcs8(&pkcs8)?, root.certificate.0.clone())
     }
 
-    /// Writes `root.key` (mode 0600) and `root.crt` into a directory, which is created if need be.
+    /// Writes `root.crt`, and `root.key` (mode 0600) unless a signer has the key. Creates the directory if need be.
     ///
     /// # Errors
     /// When a file operation fails.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         file::create_dir(dir)?;
-        self.key.save(&dir.join(KEY_FILE))?;
+        if let RootKey::Local(key) = &self.key {
+            key.save(&dir.join(KEY_FILE))?;
+        }
         file::write_certificate(&dir.join(CERTIFICATE_FILE), &self.certificate)
     }
 
@@ -225,12 +271,8 @@ impl RootAuthority {
             return Err(IdentityError::NotToSign { id: id.clone() });
         }
         self.check_domain(&id.trust_domain)?;
-        super::sign_leaf(
-            csr,
-            id,
-            params_with_validity(now, lifetime, Some(self.window))?,
-            &issuer(&self.certificate, &self.key)?,
-        )
+        let params = params_with_validity(now, lifetime, Some(self.window))?;
+        self.key.sign_certificate(|signer| super::sign_leaf(csr, id, params, &issuer(&self.certificate, signer)?))
     }
 
     /// Signs a cluster's intermediate over the key in `csr`: path length 0, the trust domain as its only URI name and
@@ -258,10 +300,10 @@ impl RootAuthority {
             permitted_subtrees: vec![GeneralSubtree::DnsName(domain.to_string())],
             excluded_subtrees: Vec::new(),
         });
-        let certificate = params
-            .signed_by(&key, &issuer(&self.certificate, &self.key)?)
-            .map_err(|_| IdentityError::Crypto("signing"))?;
-        Ok(certificate.der().to_vec())
+        self.key.sign_certificate(|signer| {
+            let certificate = params.signed_by(&key, &issuer(&self.certificate, signer)?);
+            Ok(certificate.map_err(|_| IdentityError::Crypto("signing"))?.der().to_vec())
+        })
     }
 
     /// Signs a takeover of the registry.
@@ -277,7 +319,7 @@ impl RootAuthority {
     /// # Errors
     /// [`IdentityError::Crypto`].
     pub fn sign_succession(&self, next_root: &[u8]) -> Result<Succession, IdentityError> {
-        crate::succession::sign(&self.federation, next_root, &self.certificate, &self.key)
+        crate::succession::sign_with(&self.federation, next_root, &self.certificate, &self.key)
     }
 
     fn check_domain(&self, domain: &TrustDomain) -> Result<(), IdentityError> {

@@ -12,6 +12,7 @@ use crate::certificate;
 use crate::error::RequestError;
 use crate::file::{self, Secrecy};
 use crate::fixture::{HOUR, TestFederation, ders, federation_domain, id, trust_domain};
+use crate::key::PrivateKey;
 use crate::keyring::{GatewayCredentials, GatewayKeys, recover};
 use crate::request::{CSR_LEN_MAX, csr_key_digest};
 use crate::sealing::OpeningKey;

@@ -59,7 +59,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SignArgs {
-    /// The directory with root.key and root.crt
+    /// The directory with root.crt, and root.key or a signer
     #[arg(long, value_name = "DIR")]
     root_dir: PathBuf,
     /// The file of `isthmus registry takeover --out`

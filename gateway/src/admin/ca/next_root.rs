@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 use isthmus_api::ca::{Keeper, Keepers, NextRoot};
+use isthmus_federation::protocol::P384_ROOTS;
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, RootCertificate};
 use isthmus_model::registry::Federation;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
@@ -83,7 +84,11 @@ pub(super) fn build_root(
 fn check_root_certificate(snapshot: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, AdminError> {
     let domain = &snapshot.federation()?.domain;
     let checked = RootCertificate::new(certificate.to_vec(), domain, SystemTime::now());
-    checked.map(|root| root.key()).map_err(conflict)
+    let root = checked.map_err(conflict)?;
+    if root.is_p384() && !snapshot.all_gateways_support(P384_ROOTS) {
+        return Err(conflict("a root on P-384 needs version 0.5.0 on every gateway: upgrade them, or use P-256"));
+    }
+    Ok(root.key())
 }
 
 fn check_is_keeper(reading: &GatewaySnapshot) -> Result<(), AdminError> {

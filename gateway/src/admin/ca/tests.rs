@@ -151,6 +151,19 @@ async fn operator_supplied_root_is_validated_before_rotation_starts() {
 }
 
 #[tokio::test]
+async fn rotation_to_a_p384_root_waits_until_all_gateways_are_upgraded() {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("made");
+    let mut params = rcgen::CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
+    let certificate = params.self_signed(&key).expect("signed").der().to_vec().into();
+
+    let world = World::sample();
+    let refused = start(&world.state, Some(api::NextRoot::Offline { certificate })).await.expect_err("refused");
+    assert!(refused.message.contains("needs version 0.5.0 on every gateway"), "{}", refused.message);
+}
+
+#[tokio::test]
 async fn rotation_from_an_offline_root_requires_an_explicit_next_root() {
     let world = World::sample();
     let root = RootAuthority::create(&"acme.mesh".parse().expect("valid"), SystemTime::now()).expect("made");
