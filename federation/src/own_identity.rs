@@ -175,7 +175,8 @@ impl OwnIdentity {
             return Ok(requests.clone());
         }
         let keys = GatewayKeys::load_or_generate(&self.data.next_identity())?;
-        let requests = keys.requests()?;
+        let (current_key, id) = self.live.key().zip(self.live.id()).ok_or(IdentityError::Key)?;
+        let requests = keys.renewal_requests(&id, &current_key)?;
         self.next = Some((keys, requests.clone()));
         Ok(requests)
     }

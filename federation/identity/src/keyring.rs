@@ -21,6 +21,7 @@ use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::file::{self, Secrecy};
 use crate::key::PrivateKey;
+use crate::renewal::endorsing_subject;
 
 const GATEWAY_KEY: &str = "gateway.key";
 const GATEWAY_CERTIFICATE: &str = "gateway.crt";
@@ -74,6 +75,16 @@ impl GatewayKeys {
             gateway: self.gateway.csr()?.into(),
             authority: self.authority.csr()?.into(),
         })
+    }
+
+    /// Returns the CSRs for both keys, [endorsed](crate::renewal) by the current key of gateway `id`.
+    ///
+    /// # Errors
+    /// [`IdentityError::Crypto`] when signing fails.
+    pub fn renewal_requests(&self, id: &SpiffeId, current_key: &PrivateKey) -> Result<Requests, IdentityError> {
+        let requests = self.requests()?;
+        let subject = endorsing_subject(id, current_key, &requests)?;
+        Ok(Requests { gateway: self.gateway.csr_with(subject, Vec::new())?.into(), ..requests })
     }
 
     /// Pairs the keys with the certificates issued for them.

@@ -24,6 +24,7 @@ mod fixture;
 pub mod issued;
 pub mod key;
 pub mod keyring;
+pub mod renewal;
 mod request;
 mod root_key;
 pub mod sealing;

@@ -6,6 +6,8 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
+use crate::ca_files::Signed;
+
 /// The pending requests for the current signing root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequests {
@@ -36,6 +38,13 @@ pub struct CaRequest {
     pub certificates_end: Option<UnixMillis>,
     /// Its certificate requests.
     pub requests: Requests,
+}
+
+/// The members' certificates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaCertificates {
+    /// The latest certificates of each certified gateway.
+    pub members: Vec<Signed>,
 }
 
 /// Certificates that were accepted.

@@ -50,6 +50,7 @@
 //! | `POST /v1/ca/rotation/advance` with [`Advance`](ca::Advance) | [`RotationChanged`](ca::RotationChanged) |
 //! | `DELETE /v1/ca/rotation` | [`RotationChanged`](ca::RotationChanged) |
 //! | `GET /v1/ca/requests` | [`CaRequests`] |
+//! | `GET /v1/ca/issued` | [`CaCertificates`] |
 //! | `POST /v1/ca/certificates` with [`Signed`](ca_files::Signed) | [`CaIssued`] |
 //!
 //! Any other answer is a [`Failure`] with a status of 4xx or 5xx.
@@ -86,7 +87,7 @@ pub mod time;
 mod tokens;
 mod traffic;
 
-pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
+pub use ca_requests::{CaCertificates, CaIssued, CaRequest, CaRequests, Issuance};
 pub use events::{Event, EventKey, EventKind, Events};
 pub use explain::{CallExamples, EntryPoint, ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};

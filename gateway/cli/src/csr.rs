@@ -1,7 +1,10 @@
 //! `isthmus csr`: certificate requests for an offline root, and the files that carry requests and certificates.
 
+mod adopt;
 mod import;
 mod list;
+mod record;
+mod renew;
 mod sign;
 
 use std::fs;
@@ -11,7 +14,7 @@ use std::path::Path;
 use clap::Subcommand;
 use isthmus_api::ca_files::{CaFile, Entry, FILE_BYTES_MAX};
 
-use crate::{Asker, CliError};
+use crate::{Asker, CliError, client};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +23,9 @@ Examples:
   # There: look at it, and sign
   isthmus csr sign --root-dir root --requests requests.json --out signed.json
   # At a gateway: bring the answer
-  isthmus csr import signed.json";
+  isthmus csr import signed.json
+  # From a timer, where the root's key is: all three steps, for renewals only
+  isthmus csr renew --root-dir root";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -33,6 +38,12 @@ pub(super) enum Command {
     /// Import signed certificates into the federation
     #[command(after_help = import::EXAMPLES)]
     Import(import::Args),
+    /// Sign and import the members' renewals, without asking; for a timer
+    #[command(after_help = renew::EXAMPLES)]
+    Renew(renew::Args),
+    /// Put the members' present keys on the record, by which `csr renew` decides
+    #[command(after_help = adopt::EXAMPLES)]
+    Adopt(adopt::Args),
 }
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
@@ -40,7 +51,14 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::List(args) => list::run(asker, &args).await,
         Command::Sign(args) => sign::run(&args, asker.output),
         Command::Import(args) => import::run(asker, &args).await,
+        Command::Renew(args) => renew::run(asker, &args).await,
+        Command::Adopt(args) => adopt::run(asker, &args).await,
     }
+}
+
+/// Parses a gateway's answer.
+fn typed<T: serde::de::DeserializeOwned>(answer: serde_json::Value) -> Result<T, CliError> {
+    serde_json::from_value(answer).map_err(|error| client::unreadable(&error))
 }
 
 /// Formats a count of gateways: `1 gateway`, `2 gateways`.

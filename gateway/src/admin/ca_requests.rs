@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 use isthmus_api::ca_files::Signed;
-use isthmus_api::{CaIssued, CaRequests};
+use isthmus_api::{CaCertificates, CaIssued, CaRequests};
 use isthmus_identity::check_issued;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::admission::DER_LEN_MAX;
@@ -29,6 +29,10 @@ impl GatewaySnapshot {
         let federation = self.config.federation.clone();
         let requests = self.pending_ca_requests();
         Ok(CaRequests { federation, root: trust.issuer().key, offline: is_offline(trust), requests })
+    }
+
+    pub(super) fn member_certificates(&self) -> CaCertificates {
+        CaCertificates { members: self.registry.nodes().values().filter_map(latest_certificates).collect() }
     }
 
     fn trust(&self) -> Result<&Trust, AdminError> {
@@ -65,6 +69,16 @@ impl GatewaySnapshot {
         let command = Command::Issue { node: *id, authority_key: signed.authority_key, certificates };
         Ok(CheckedIssuance::Good(Box::new(command), answer))
     }
+}
+
+fn latest_certificates(node: &NodeRecord) -> Option<Signed> {
+    let latest = node.latest()?;
+    Some(Signed {
+        cluster: node.cluster.clone(),
+        gateway: node.gateway.clone(),
+        authority_key: latest.authority_key,
+        certificates: latest.certificates.clone(),
+    })
 }
 
 enum CheckedIssuance {

@@ -58,6 +58,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         .route("/v1/audit", get(async |State(now): State<GatewaySnapshot>| Json(now.audit())))
         .route("/v1/tokens", get(async |State(now): State<GatewaySnapshot>| Json(now.tokens())))
         .route("/v1/ca/requests", get(async |State(now): State<GatewaySnapshot>| now.ca_requests().map(Json)))
+        .route("/v1/ca/issued", get(async |State(now): State<GatewaySnapshot>| Json(now.member_certificates())))
         .merge(ca::reads())
         .merge(dashboard::routes());
     let has_page = state.config.dashboard;

@@ -1,13 +1,14 @@
 //! `isthmus csr import`.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 
 use isthmus_api::ca_files::{Signed, SignedFile};
 use isthmus_api::{CaIssued, CaRequests, time};
 
-use super::{failed, read};
+use super::{failed, read, typed};
 use crate::table::Table;
-use crate::{Asker, CliError, Output, client, notify, print};
+use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Each certificate is verified against the federation's root and the request that waits for it,
@@ -33,35 +34,41 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         let message = format!("{why}: for {federation} by {root}; this gateway's is {ours}, {}", own.root);
         return Err(failed(&args.file, message));
     }
-    let mut taken = Vec::new();
-    let mut refused = 0;
-    // Each entry is posted separately, so that a bad one does not block other gateways' certificates.
-    for signed in &entries {
-        match asker.client.post("/v1/ca/certificates", signed).await {
-            Ok(answer) => taken.push(typed::<CaIssued>(answer)?),
-            Err(CliError::Failed(why)) => {
-                refused += 1;
-                notify(format_args!("isthmus: {}: {why}", args.file.display()));
-            }
-            Err(error) => return Err(error),
-        }
-    }
+    let taken = post_all(asker, &entries, args.file.display()).await?;
     match asker.output {
         Output::Json => print(&format!("{:#}\n", serde_json::json!({ "issued": taken })))?,
         Output::Table if taken.is_empty() => {}
         Output::Table => print(&table(&taken))?,
     }
-    if refused > 0 {
-        return Err(CliError::Failed(format!("{refused} of {} answers were refused", entries.len())));
+    check_all_taken(&entries, &taken)
+}
+
+/// Imports `entries`, and returns the accepted ones. Prints each refusal after `origin`.
+pub(super) async fn post_all(
+    asker: &Asker,
+    entries: &[Signed],
+    origin: impl Display,
+) -> Result<Vec<CaIssued>, CliError> {
+    let mut taken = Vec::new();
+    // Each entry is posted separately, so that a bad one does not block other gateways' certificates.
+    for signed in entries {
+        match asker.client.post("/v1/ca/certificates", signed).await {
+            Ok(answer) => taken.push(typed(answer)?),
+            Err(CliError::Failed(why)) => notify(format_args!("isthmus: {origin}: {why}")),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(())
+    Ok(taken)
 }
 
-fn typed<T: serde::de::DeserializeOwned>(answer: serde_json::Value) -> Result<T, CliError> {
-    serde_json::from_value(answer).map_err(|error| client::unreadable(&error))
+pub(super) fn check_all_taken(entries: &[Signed], taken: &[CaIssued]) -> Result<(), CliError> {
+    match entries.len() - taken.len() {
+        0 => Ok(()),
+        refused => Err(CliError::Failed(format!("{refused} of {} answers were refused", entries.len()))),
+    }
 }
 
-fn table(issued: &[CaIssued]) -> String {
+pub(super) fn table(issued: &[CaIssued]) -> String {
     let mut table = Table::new(&["GATEWAY", "NODE", "CERTIFICATES END", "RESULT"]);
     for issued in issued {
         table.row([

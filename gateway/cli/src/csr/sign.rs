@@ -7,10 +7,11 @@ use std::time::SystemTime;
 use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_api::time;
 use isthmus_config::duration;
-use isthmus_identity::{INTERMEDIATE_LIFETIME, RootAuthority};
+use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, RootAuthority};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::value::time::UnixMillis;
 
+use super::record::RecordFile;
 use super::{failed, gateways, read, write};
 use crate::asker::ask_confirmation;
 use crate::{CliError, Output, notify, print};
@@ -19,7 +20,8 @@ pub(super) const EXAMPLES: &str = "\
 Shows whose keys it is about to certify, and asks. Compare them with `isthmus csr list` at a
 gateway that you trust: whoever could change the file on its way can put other keys in it.
 Requests for another federation or another root, and requests that are not made with their
-own keys, are refused; then nothing is signed.
+own keys, are refused; then nothing is signed. If the directory has a record for `isthmus csr renew`,
+the new keys are entered there.
 
 Examples:
   isthmus csr sign --root-dir root --requests requests.json --out signed.json
@@ -27,7 +29,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The directory with root.key and root.crt
+    /// The directory with root.crt, and root.key or a signer
     #[arg(long, value_name = "DIR")]
     root_dir: PathBuf,
     /// The requests to sign, from `isthmus csr list --out` or `isthmus init`
@@ -62,14 +64,22 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     if !args.yes && !ask_confirmation("Sign?")? {
         return Err(CliError::Failed("nothing was signed".to_owned()));
     }
-    let sign = |asking: &GatewayRequests| sign(&root, asking).map_err(|error| refused(error.to_string()));
-    let signed = requests.entries.iter().map(sign).collect::<Result<Vec<_>, _>>()?;
+    let record = RecordFile::open(&args.root_dir, &root)?;
+    let signed = requests.entries.iter().map(|asking| sign(&root, asking)).collect::<Result<Vec<_>, _>>();
+    let signed = signed.map_err(|error| failed(&args.root_dir, error))?;
+    if let Some(mut file) = record {
+        for entry in &signed {
+            file.record.insert(entry.clone());
+        }
+        file.save()?;
+    }
+
     let signed = SignedFile::new(requests.federation, root.digest(), signed);
     write(&args.out, &signed)?;
     report(args, &signed, output)
 }
 
-fn sign(root: &RootAuthority, asking: &GatewayRequests) -> Result<Signed, isthmus_identity::IdentityError> {
+pub(super) fn sign(root: &RootAuthority, asking: &GatewayRequests) -> Result<Signed, IdentityError> {
     let GatewayRequests { cluster, gateway, requests } = asking.clone();
     let identity = SpiffeId::gateway(root.federation().trust_domain(&cluster), gateway.clone());
     let certificates = root.certify(&requests, &identity, INTERMEDIATE_LIFETIME, SystemTime::now())?;
