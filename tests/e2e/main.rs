@@ -54,6 +54,7 @@ mod routine;
 mod rows;
 mod saved_catalog;
 mod sidecars;
+mod signer;
 mod steering;
 mod takeover;
 mod untrusted;

@@ -47,9 +47,14 @@ pub(crate) struct Vault(TempDir);
 
 impl Vault {
     pub(crate) async fn new(federation: &str) -> Self {
-        let vault = Self(tempfile::tempdir().expect("a directory"));
+        let vault = Self::empty();
         done(vault.path(), &["ca", "root", "--federation", federation, "--out", "root"]).await;
         vault
+    }
+
+    /// A vault that has no root yet.
+    pub(crate) fn empty() -> Self {
+        Self(tempfile::tempdir().expect("a directory"))
     }
 
     pub(crate) fn path(&self) -> &Path {
