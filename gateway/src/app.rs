@@ -180,7 +180,7 @@ impl RunningGateway {
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 
-        let (plane, mut metrics) = data_plane(&config, view, identity, &shutdown);
+        let (plane, mut metrics) = data_plane(&config, view, identity, &fetched, &shutdown);
         let bindings = vip_bindings(&config, &catalog, &shutdown)?;
         let vips = VipListeners::new(plane.clone(), bindings, config.trusted_proxies.clone());
         let context = GatewayContext::new(config, plane, quotas, paths, tasks, shutdown);
@@ -378,6 +378,7 @@ impl GatewayContext {
             refused: state.refused.clone(),
             empty_services: state.empty_services.clone(),
             plaintext: state.plaintext.clone(),
+            unknown_keys: state.fetched.unknown_keys.clone(),
             quotas: self.quotas.clone(),
             live: state.live.clone(),
             programs: state.fetched.programs.clone(),

@@ -22,6 +22,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::istiod::Istiod;
+use isthmus_proxy::observe::unknown_keys::UnknownKeys;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
 pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach, route_object};
@@ -44,6 +45,8 @@ pub(crate) struct Fetched {
     pub(crate) programs: ProgramStore,
     /// The keys of token issuers.
     pub(crate) token_keys: TokenKeys,
+    /// The issuers whose keys are to be fetched early.
+    pub(crate) unknown_keys: Arc<UnknownKeys>,
     /// The objects whose resources are missing.
     pub(crate) problems: FetchProblems,
 }

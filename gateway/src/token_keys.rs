@@ -1,7 +1,7 @@
 //! Fetches the signing keys (JWKS) of token issuers, for RequestAuthentications that name them by URL.
 //!
 //! Each gateway fetches the keys and its sidecars get them with their view, so that thousands of sidecars do not query
-//! an identity provider.
+//! an identity provider. Data planes report tokens that name an unknown key, and their issuer is then asked early.
 //!
 //! The last keys stay while an issuer is down, also over a restart: a gateway saves them, and copies its siblings'.
 
@@ -18,11 +18,12 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
 use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_proxy::observe::unknown_keys::UnknownKeys;
 use isthmus_sources::{ObjectKind, jwks};
 use serde::Deserialize;
 pub(crate) use store::TokenKeys;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,8 +32,12 @@ use crate::fetch::problems::{FetchProblem, FetchProblems};
 use crate::fetch::{ANSWER_WITHIN, FetchAllowlist, FetchError, Outside, text};
 use crate::state_file::StateFile;
 
-/// How often keys are fetched, as in Istio. Issuers publish a new key at least this long before they sign with it.
+/// How often keys are fetched, as in Istio.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
+/// The shortest interval between two fetches from one URL for unknown keys, which any client can make up.
+const EARLY_FETCH_INTERVAL: Duration = Duration::from_secs(30);
+/// The shortest interval between two looks at the reports of unknown keys. Each look scans all policies.
+const UNKNOWN_KEYS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a gateway waits for keys at its first start. It serves nothing meanwhile.
 const FIRST_START_KEYS_WITHIN: Duration = Duration::from_secs(3);
 /// How long later starts wait for keys that were not saved. Their issuer probably never answers, and a long wait would
@@ -52,6 +57,7 @@ pub(crate) async fn resolved(
     data_dir: &Path,
     servers: FetchAllowlist,
     problems: FetchProblems,
+    unknown_keys: Arc<UnknownKeys>,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, TokenKeys) {
@@ -69,7 +75,7 @@ pub(crate) async fn resolved(
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(keys.save_changes(file)));
 
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(fetcher.follow(publish)));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(fetcher.follow(publish, unknown_keys)));
     (resolved, keys)
 }
 
@@ -92,8 +98,9 @@ impl JwksFetcher {
         }
     }
 
-    async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
+    async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>, unknown_keys: Arc<UnknownKeys>) {
         let mut keys = self.keys.subscribe();
+        let mut next_look = Instant::now();
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
             self.issuers.follow(&used(&catalog));
@@ -110,10 +117,28 @@ impl JwksFetcher {
                 }
                 is_new
             });
+            let reported = async {
+                sleep_until(next_look).await;
+                unknown_keys.wait().await;
+            };
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
                 _ = keys.changed() => {}
                 event = self.issuers.next_event() => self.handle_event(event),
+                () = reported => {
+                    self.refresh_issuers(&catalog, &unknown_keys.take());
+                    next_look = Instant::now() + UNKNOWN_KEYS_INTERVAL;
+                }
+            }
+        }
+    }
+
+    /// Schedules an early fetch from each URL that a policy names for one of `issuers`.
+    fn refresh_issuers(&mut self, catalog: &LocalCatalog, issuers: &BTreeSet<String>) {
+        let rules = catalog.authentications.values().flat_map(|policy| policy.rules.iter());
+        for rule in rules.filter(|rule| issuers.contains(&rule.issuer)) {
+            if let Keys::At(address) = &rule.keys {
+                self.issuers.refresh_early(address, EARLY_FETCH_INTERVAL);
             }
         }
     }

@@ -24,6 +24,7 @@ use crate::observe::overloads::Overloads;
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
 use crate::observe::skip_notices::SkipNotices;
 use crate::observe::telemetry::TelemetrySinks;
+use crate::observe::unknown_keys::UnknownKeys;
 use crate::plugins::Plugins;
 
 /// Upper bounds of the latency histogram, in seconds. They range from loopback to a slow WAN and a slow application.
@@ -232,6 +233,8 @@ pub struct Metrics {
     pub plugins: Plugins,
     /// The clusters that calls skip, for the gateway.
     pub skip_notices: Arc<SkipNotices>,
+    /// The issuers of JWTs with an unknown key, for the gateway.
+    pub unknown_keys: Arc<UnknownKeys>,
     /// The instances for which requests are shed.
     pub overloads: Arc<Overloads>,
     /// Requests and connections for each pair of workloads.
@@ -279,6 +282,7 @@ impl Metrics {
             telemetry,
             plugins: Plugins::default(),
             skip_notices: Arc::default(),
+            unknown_keys: Arc::default(),
             overloads: Arc::default(),
             pairs,
         };

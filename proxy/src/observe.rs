@@ -15,6 +15,7 @@ mod sums;
 pub(crate) mod tap;
 pub mod telemetry;
 pub(crate) mod trace;
+pub mod unknown_keys;
 
 use std::sync::{Arc, LazyLock, OnceLock};
 

@@ -57,6 +57,7 @@ mod sidecars;
 mod signer;
 mod steering;
 mod takeover;
+mod token_keys;
 mod untrusted;
 mod vault;
 mod virtual_services;

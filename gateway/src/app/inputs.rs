@@ -151,8 +151,17 @@ pub(super) async fn watch_services(
     let allow_loopback = is_loopback(config.listen.east_west.ip());
     let servers = FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() };
     let problems = FetchProblems::default();
-    let (catalog, token_keys) =
-        token_keys::resolved(catalog, &config.data_dir, servers.clone(), problems.clone(), tasks, shutdown).await;
+    let unknown_keys = Arc::default();
+    let (catalog, token_keys) = token_keys::resolved(
+        catalog,
+        &config.data_dir,
+        servers.clone(),
+        problems.clone(),
+        Arc::clone(&unknown_keys),
+        tasks,
+        shutdown,
+    )
+    .await;
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let (catalog, health) = match &config.source {
@@ -164,7 +173,7 @@ pub(super) async fn watch_services(
         }
         CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };
-    Ok((source, catalog, health, Fetched { programs, token_keys, problems }))
+    Ok((source, catalog, health, Fetched { programs, token_keys, unknown_keys, problems }))
 }
 
 /// Returns a channel with only the catalog of the source's state.
@@ -193,10 +202,12 @@ pub(super) fn data_plane(
     config: &GatewayConfig,
     view: watch::Receiver<Arc<View>>,
     identity: LiveIdentity,
+    fetched: &Fetched,
     shutdown: &CancellationToken,
 ) -> (DataPlane, MetricsRegistry) {
     let mut registry = MetricsRegistry::default();
-    let metrics = Arc::new(Metrics::register_at_gateway(&mut registry));
+    let mut metrics = Metrics::register_at_gateway(&mut registry);
+    metrics.unknown_keys = fetched.unknown_keys.clone();
     let istiod = config.istio.clone().map(|istio| Istiod::start(istio, &mut registry, shutdown));
-    (DataPlane::of_gateway(view, identity, metrics, config.client_limits, istiod), registry)
+    (DataPlane::of_gateway(view, identity, Arc::new(metrics), config.client_limits, istiod), registry)
 }

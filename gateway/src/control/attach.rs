@@ -22,6 +22,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Coverage, PolicyTarget, Site, View};
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::net::unix;
+use isthmus_proxy::observe::unknown_keys::UnknownKeys;
 use isthmus_wire::control::from_gateway::Message as ToSidecar;
 use isthmus_wire::control::from_sidecar::Message as FromSidecarMessage;
 use isthmus_wire::control::{
@@ -83,6 +84,8 @@ pub struct ControlContext {
     pub empty_services: EmptyServices,
     /// Records plaintext clients.
     pub plaintext: PlaintextTracker,
+    /// Records the issuers of JWTs with an unknown key.
+    pub unknown_keys: Arc<UnknownKeys>,
     /// Divides federation-wide rate limits among this gateway and its sidecars.
     pub quotas: Quotas,
     /// Records the calls that sidecars report.

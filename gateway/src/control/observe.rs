@@ -1,5 +1,6 @@
 //! A sidecar's `Observe` stream, on which it reports its traffic and receives telemetry settings, taps and dry runs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,12 +121,25 @@ async fn serve_stream(
                 let skipped = skip_notices::decode(&report.skipped).map_err(|error| Status::invalid_argument(error.to_string()))?;
                 inputs.live.record_skipped(&current, skipped);
                 record_overloads(inputs, &current, watched, &report.overloads)?;
+                record_unknown_keys(inputs, &current, &report.unknown_key_issuers);
                 let pooled = exchange_results(inputs, &current, watched, &report.comparisons)?;
                 if !pooled.is_empty() {
                     outgoing.send(Ok(Instruction { pooled, ..Instruction::default() })).await.map_err(gone)?;
                 }
             }
         }
+    }
+}
+
+/// Records the reported issuers that a policy names. Made-up ones would crowd out the others.
+fn record_unknown_keys(inputs: &ControlContext, view: &View, issuers: &[String]) {
+    if issuers.is_empty() {
+        return;
+    }
+    let reported: BTreeSet<&String> = issuers.iter().collect();
+    let rules = view.authentications.values().flat_map(|policy| policy.rules.iter());
+    for rule in rules.filter(|rule| reported.contains(&rule.issuer)) {
+        inputs.unknown_keys.add(&rule.issuer);
     }
 }
 

@@ -26,6 +26,8 @@ struct CacheEntry<T> {
     value: Option<T>,
     /// The time of the next fetch. `None` during a fetch, or if there will be none.
     due: Option<Instant>,
+    /// The time of the last fetch that was brought forward.
+    early_at: Option<Instant>,
     /// The last backoff and error, if the last attempt failed.
     failed: Option<(Duration, FetchProblem)>,
     /// The namespace whose share of the queue the fetch uses.
@@ -100,8 +102,28 @@ impl<T: Send + 'static> FetchCache<T> {
         for (address, namespace) in owners {
             let due = Some(Instant::now());
             let namespace = namespace.clone();
-            let new = CacheEntry { value: None, due, failed: None, namespace: namespace.clone(), fetching: None };
+            let new = CacheEntry {
+                value: None,
+                due,
+                early_at: None,
+                failed: None,
+                namespace: namespace.clone(),
+                fetching: None,
+            };
             self.entries.entry(address.clone()).or_insert(new).namespace = namespace;
+        }
+    }
+
+    /// Brings the next fetch of an address forward, to `interval` after the last such fetch at the earliest. A call that
+    /// comes too soon is deferred and not dropped, so frequent calls cannot suppress the one that matters. A failing
+    /// server keeps its backoff.
+    pub(crate) fn refresh_early(&mut self, address: &str, interval: Duration) {
+        let Some(entry) = self.entries.get_mut(address).filter(|entry| entry.failed.is_none()) else { return };
+        let now = Instant::now();
+        let earliest = entry.early_at.map_or(now, |last| now.max(last + interval));
+        if entry.due.is_some_and(|due| earliest < due) {
+            entry.due = Some(earliest);
+            entry.early_at = Some(earliest);
         }
     }
 
@@ -194,6 +216,28 @@ mod tests {
             assert!(matches!(kept.next_event().await, CacheEvent::Due));
         }
         assert_eq!(begun.elapsed(), Duration::from_secs(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn early_fetches_keep_their_distance_and_the_backoff() {
+        let interval = Duration::from_secs(30);
+        let mut cache = FetchCache::<()>::new(Some(Duration::from_secs(1_200)));
+        let namespace = "shop".parse().expect("valid");
+        cache.follow(&[(&namespace, "a".to_owned())].into());
+        cache.fetch(async |_| Ok(()));
+        cache.next_event().await;
+
+        // Each round asks a hundred times. The third fetch fails, and its retry follows the backoff.
+        for (pause, succeeds) in
+            [(Duration::ZERO, true), (interval, true), (interval, false), (RETRY_BACKOFF.min, true)]
+        {
+            let begun = Instant::now();
+            (0..100).for_each(|_| cache.refresh_early("a", interval));
+            assert!(matches!(cache.next_event().await, CacheEvent::Due));
+            assert_eq!(begun.elapsed(), pause);
+            cache.fetch(move |_| async move { if succeeds { Ok(()) } else { Err(FetchError::Panic) } });
+            cache.next_event().await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -77,7 +77,8 @@ async fn silent_issuer_delays_only_the_first_start() {
         let servers = FetchAllowlist { allow_loopback: true, ..FetchAllowlist::default() };
         let shutdown = CancellationToken::new();
         let began = tokio::time::Instant::now();
-        resolved(source.subscribe(), &data_dir, servers, FetchProblems::default(), &TaskTracker::new(), &shutdown)
+        let problems = FetchProblems::default();
+        resolved(source.subscribe(), &data_dir, servers, problems, Arc::default(), &TaskTracker::new(), &shutdown)
             .await;
         assert_eq!(began.elapsed(), expected);
 
@@ -127,7 +128,7 @@ async fn catalog_gets_new_jwks_and_keeps_the_last_good_keys() {
     let keys = fetcher.keys.clone();
     source.send_replace(Arc::default());
     drop(source);
-    fetcher.follow(watch::Sender::default()).await;
+    fetcher.follow(watch::Sender::default(), Arc::default()).await;
     assert!(keys.all().is_empty());
 }
 

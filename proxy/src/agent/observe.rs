@@ -114,6 +114,7 @@ async fn send_reports(
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = comparisons.wait_for_reports(), if !has_news => has_news = true,
             () = metrics.skip_notices.wait(), if !has_news => has_news = true,
+            () = metrics.unknown_keys.wait(), if !has_news => has_news = true,
             () = metrics.overloads.wait(), if !has_news => has_news = true,
             // Delay the report after dialing another cluster, because a call is counted only when it ends.
             () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => {
@@ -131,7 +132,8 @@ async fn send_reports(
                 let redirection_lost = metrics.redirection_lost.get() == 1;
                 let skipped = metrics.skip_notices.take().into_iter().map(skip_notices::encode).collect();
                 let overloads = overload::encode(&metrics.overloads.reports());
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, overloads, ..Report::default() };
+                let unknown_key_issuers = metrics.unknown_keys.take().into_iter().collect();
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, overloads, unknown_key_issuers, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

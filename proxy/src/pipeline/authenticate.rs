@@ -13,7 +13,9 @@ use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 
 use super::context::Error;
+use crate::data_plane::DataPlane;
 use crate::http::fields::reads_alike;
+use crate::observe::unknown_keys::UnknownKeys;
 
 /// The maximum number of tokens in one request. Each takes up to a millisecond to verify.
 const TOKENS_MAX: usize = 4;
@@ -24,9 +26,21 @@ struct ExtractedToken<'a> {
     place: &'a TokenPlace,
 }
 
+/// Returns [`authenticate`] for a data plane, whose gateway learns of unknown keys.
+pub(super) fn authenticator<T>(
+    plane: &DataPlane,
+) -> impl Fn(&[&JwtRule], &mut Request<T>) -> Result<Option<VerifiedJwt>, Error> {
+    move |rules, request| authenticate(rules, request, &plane.metrics().unknown_keys)
+}
+
 /// Validates the tokens of a request against `rules`, and returns the claims of the first. Adds the headers that the
-/// rules specify, and removes the tokens that they do not forward.
-pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> Result<Option<VerifiedJwt>, Error> {
+/// rules specify, and removes the tokens that they do not forward. The issuer of a token that names an unknown key is
+/// added to `unknown_keys`.
+fn authenticate<T>(
+    rules: &[&JwtRule],
+    request: &mut Request<T>,
+    unknown_keys: &UnknownKeys,
+) -> Result<Option<VerifiedJwt>, Error> {
     for rule in rules {
         // The application trusts these headers, so the client's own values are removed.
         let written = rule.claim_headers.iter().map(|claim| &claim.header).chain(&rule.payload_header);
@@ -40,7 +54,7 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
     }
     let mut valid: Vec<(ExtractedToken<'_>, &JwtRule, VerifiedJwt)> = Vec::new();
     for found in find_tokens(rules, request)? {
-        let (rule, token) = verify(rules, &found.text)?;
+        let (rule, token) = verify(rules, &found.text, unknown_keys)?;
         valid.push((found, rule, token));
     }
     // In reverse, so that the first token's claims overwrite the others': that is the token that policies evaluate.
@@ -125,14 +139,22 @@ pub(super) fn parameter_values<'a>(target: &'a Uri, name: &'a str) -> impl Itera
 }
 
 /// Returns the rule that accepts a token, and the token's claims.
-fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, VerifiedJwt), Error> {
+fn verify<'a>(
+    rules: &[&'a JwtRule],
+    text: &str,
+    unknown_keys: &UnknownKeys,
+) -> Result<(&'a JwtRule, VerifiedJwt), Error> {
     let header = decode_header(text).map_err(token_error)?;
     // The issuer is read unverified, to select the keys that can have signed the token.
     let issuer = insecure_decode_claims::<JwtClaim>(text).map(VerifiedJwt::from).map_err(token_error)?;
     let issuer = issuer.texts(&["iss".to_owned()]);
     let mut last = "no RequestAuthentication names its issuer".to_owned();
+    let mut known_issuer = None;
+    let mut is_key_unknown = header.kid.is_some();
     for rule in rules.iter().filter(|rule| *issuer == [rule.issuer.as_str()]) {
         let Keys::Known(keys) = &rule.keys else { continue };
+        known_issuer = Some(&rule.issuer);
+        is_key_unknown &= keys.iter().all(|key| key.id != header.kid);
         last = "no key of its issuer fits; check `jwks` or `jwksUri`".to_owned();
         let is_meant =
             |key: &&Jwk| header.kid.as_ref().zip(key.id.as_ref()).is_none_or(|(asked, known)| asked == known);
@@ -142,6 +164,10 @@ fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Verifie
                 Err(error) => last = error.to_string(),
             }
         }
+    }
+    // The request does not wait for the fetch: any client could otherwise make requests pile up here.
+    if let Some(issuer) = known_issuer.filter(|_| is_key_unknown) {
+        unknown_keys.add(issuer);
     }
     Err(token_error(last))
 }

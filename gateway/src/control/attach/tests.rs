@@ -84,6 +84,7 @@ impl TestServer {
             refused: RefusedSidecars::default(),
             empty_services: EmptyServices::default(),
             plaintext: PlaintextTracker::default(),
+            unknown_keys: Arc::default(),
             sources: SidecarSources::default(),
             quotas: Quotas::new(watch::Sender::default().subscribe()),
             live: Live::default(),

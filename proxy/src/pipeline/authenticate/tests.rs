@@ -65,7 +65,8 @@ fn request(target: &str, headers: &[(&'static str, &str)]) -> Request<()> {
 
 /// Returns the request's principal, or the reason for its refusal.
 fn principal(rules: &[&JwtRule], mut request: Request<()>) -> Result<Option<String>, String> {
-    let token = authenticate(rules, &mut request).map_err(|error| error.reason.into_owned())?;
+    let token =
+        authenticate(rules, &mut request, &UnknownKeys::default()).map_err(|error| error.reason.into_owned())?;
     Ok(token.and_then(|token| token.principal().map(str::to_owned)))
 }
 
@@ -147,16 +148,37 @@ fn the_application_gets_claims_and_no_token() {
     let token = key.token(ISSUER, LATER);
     let forged = [("x-user", "root"), ("x_user", "root"), ("x-none", "root"), ("x-payload", "root")];
     let mut asked = request(&format!("/a?b=1&access_token={token}&c"), &forged);
-    authenticate(&[&rule], &mut asked).expect("valid");
+    authenticate(&[&rule], &mut asked, &UnknownKeys::default()).expect("valid");
     assert_eq!(asked.uri(), "/a?b=1&c");
     let header = |name: &str| asked.headers().get(name).and_then(|value| value.to_str().ok());
     assert_eq!((header("x-user"), header("x-groups"), header("x-none")), (Some("ann"), Some("a,b"), None));
     assert_eq!((header("x_user"), header("x-payload")), (None, token.split('.').nth(1)));
     let mut without = request("/", &forged);
-    authenticate(&[&rule], &mut without).expect("no token");
+    authenticate(&[&rule], &mut without, &UnknownKeys::default()).expect("no token");
     assert!(without.headers().is_empty(), "{:?}", without.headers());
     let kept = JwtRule { forwards: true, ..rule };
     let mut asked = bearer(&token);
-    authenticate(&[&kept], &mut asked).expect("valid");
+    authenticate(&[&kept], &mut asked, &UnknownKeys::default()).expect("valid");
     assert!(asked.headers().contains_key(AUTHORIZATION));
+}
+
+#[test]
+fn only_an_unknown_key_of_a_known_issuer_is_reported() {
+    let known = Key::new("known");
+    let rule = rule(&[&known]);
+    let reported = |token: String| {
+        let unknown_keys = UnknownKeys::default();
+        let mut request = request(&format!("/?access_token={token}"), &[]);
+        let _ = authenticate(&[&rule], &mut request, &unknown_keys);
+        Vec::from_iter(unknown_keys.take())
+    };
+    assert_eq!(reported(Key::new("new").token(ISSUER, LATER)), [ISSUER]);
+
+    let valid = known.token(ISSUER, LATER);
+    let expired = known.token(ISSUER, 1);
+    let forged = Key::new("known").token(ISSUER, LATER);
+    let foreign = Key::new("new").token("https://other.example", LATER);
+    for token in [valid, expired, forged, foreign, "a.b.c".to_owned()] {
+        assert!(reported(token.clone()).is_empty(), "{token}");
+    }
 }

@@ -9,7 +9,7 @@ use isthmus_model::view::{PolicyTarget, View};
 
 use super::judged_request::JudgedRequest;
 use super::only_requests;
-use crate::pipeline::authenticate::authenticate;
+use crate::pipeline::authenticate::authenticator;
 use crate::pipeline::context::{Connection, Error, Exchange};
 
 /// Validates the JWTs of an external request, by the rules for the `gateways` that its route is attached to.
@@ -18,6 +18,7 @@ pub(in crate::pipeline) fn check_token(
     gateways: &[NamespacedName],
     exchange: &mut Exchange,
 ) -> Result<(), Error> {
+    let authenticate = authenticator(&connection.plane);
     let view = connection.plane.view();
     let rules = view.jwt_rules_for(PolicyTarget::Ingress(gateways), connection.listener.port());
     exchange.token = authenticate(&rules.collect::<Vec<_>>(), &mut exchange.request)?.map(Arc::new);

@@ -18,7 +18,7 @@ use super::judged_request::JudgedRequest;
 use crate::data_plane::DataPlane;
 use crate::http::RequestBody;
 use crate::http::head::with_body;
-use crate::pipeline::authenticate::authenticate;
+use crate::pipeline::authenticate::authenticator;
 use crate::pipeline::context::{Error, Exchange, ServiceDestination};
 use crate::upstream::application::ApplicationPool;
 use crate::upstream::istio::IstioServer;
@@ -57,6 +57,7 @@ impl DirectCall<'_> {
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
         let mut copy = request.map(|request| Exchange::new(with_body(request, RequestBody::empty())));
         if let Some(copy) = &mut copy {
+            let authenticate = authenticator(plane);
             let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address), app_port);
             let rules: Vec<_> = rules.collect();
             copy.token = authenticate(&rules, &mut copy.request)?.map(Arc::new);

@@ -8,7 +8,7 @@ use isthmus_model::view::{PolicyTarget, View};
 
 use super::application_port_in;
 use crate::http::head::HTTP_PORT;
-use crate::pipeline::authenticate::authenticate;
+use crate::pipeline::authenticate::authenticator;
 use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget};
 
 /// Validates the JWTs of an inbound request, before access policies evaluate their claims.
@@ -16,6 +16,7 @@ pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut 
     if exchange.is_connect {
         return Ok(());
     }
+    let authenticate = authenticator(&connection.plane);
     let port = RequestPort::Called(exchange.request.uri().port_u16().unwrap_or(HTTP_PORT));
     let token = with_token_rules(connection, port, |rules| authenticate(rules, &mut exchange.request));
     exchange.token = token.transpose()?.flatten().map(Arc::new);
