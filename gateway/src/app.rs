@@ -17,7 +17,8 @@ use anyhow::Context;
 use enroll::{enroll, join_again};
 use futures_util::future::OptionFuture;
 use inputs::{
-    bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_services,
+    bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_certificates,
+    watch_services,
 };
 use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
@@ -58,7 +59,7 @@ use crate::peers::{
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
 use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarSources};
-use crate::state::{AdminState, Fetched};
+use crate::state::AdminState;
 use crate::telemetry::{Exposition, TelemetryListeners};
 use crate::vips::VipListeners;
 use crate::{backups, events, ingress, own_telemetry, plugins, process};
@@ -210,6 +211,7 @@ impl RunningGateway {
             plugins: context.plane.plugins().states(),
             paths: context.paths.clone(),
             istiod: context.plane.istiod().cloned(),
+            certificates: watch_certificates(&context.config, catalog, &context.tasks, &context.shutdown),
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
             pod: pod.clone(),
@@ -222,7 +224,7 @@ impl RunningGateway {
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
         }
-        context.serve_clients(vips, &mut metrics, &state.fetched).await?;
+        context.serve_clients(vips, &mut metrics, &state).await?;
         context.serve_operators(admin, state.clone(), metrics).await?;
         context.announce();
         Ok(Self { replica, context, state, catch_up, outbound, leaving, source })
@@ -331,7 +333,7 @@ impl GatewayContext {
         let unusable_secrets = match self.config.ingress {
             None => {
                 plugins::wait_for_ingress_programs(&self.plane, &state.fetched.problems).await;
-                pod.serve_ingress(&self.plane, proxies, &self.tasks, &self.shutdown).await
+                pod.serve_ingress(&self.plane, proxies, state.certificates.clone(), &self.tasks, &self.shutdown).await
             }
             Some(_) => watch::Sender::default().subscribe(),
         };
@@ -405,7 +407,7 @@ impl GatewayContext {
         &self,
         vips: VipListeners,
         metrics: &mut MetricsRegistry,
-        fetched: &Fetched,
+        AdminState { fetched, certificates, .. }: &AdminState,
     ) -> anyhow::Result<()> {
         let dns_metrics = Arc::new(isthmus_dns::DnsMetrics::default());
         dns_metrics.register(metrics.sub_registry_with_prefix("isthmus"));
@@ -435,7 +437,15 @@ impl GatewayContext {
         if let Some(config) = &self.config.ingress {
             plugins::wait_for_ingress_programs(&self.plane, &fetched.problems).await;
             let proxies = ingress::FrontProxies::from_config(&self.config);
-            ingress::start(config, proxies, &self.plane, &self.client_tasks, &self.close_client_ports).await?;
+            ingress::start(
+                config,
+                proxies,
+                certificates.clone(),
+                &self.plane,
+                &self.client_tasks,
+                &self.close_client_ports,
+            )
+            .await?;
         }
         Ok(())
     }

@@ -17,6 +17,8 @@ use isthmus_proxy::net::preface::LoadBalancers;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::expiry::{CertificateKind, HeldCertificates};
+
 /// The proxies in front of the ingress.
 #[derive(Clone)]
 pub struct FrontProxies {
@@ -58,6 +60,7 @@ type Stamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 pub async fn start(
     config: &Ingress,
     proxies: FrontProxies,
+    held: HeldCertificates,
     plane: &DataPlane,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
@@ -69,6 +72,7 @@ pub async fn start(
         // At startup there is no earlier certificate to keep, and the operator sees the error.
         return Err(error).context("ingress.certificates");
     }
+    record_terms(&certificates, &held);
     let tls = |has_default| {
         let options = IngressTlsOptions { is_tls13_only: config.tls13_only, is_http: true, has_default };
         IngressTls::new(certificates.clone(), options, None)
@@ -79,13 +83,22 @@ pub async fn start(
         tasks.spawn(retry_while_in_use(bind).await.context("ingress")?.serve(shutdown.clone()));
     }
     let directory = config.certificates.clone();
-    let shutdown = shutdown.clone();
-    tasks.spawn(async move { shutdown.run_until_cancelled(reload_on_change(directory, certificates, stamps)).await });
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(reload_on_change(directory, certificates, held, stamps)));
     Ok(())
 }
 
+fn record_terms(certificates: &PublicCertificates, held: &HeldCertificates) {
+    let terms = certificates.terms().into_iter().map(|(file, term)| (file.display().to_string(), term));
+    held.replace(CertificateKind::Ingress, terms);
+}
+
 /// Reloads the certificates when their files change. An unusable one is logged once, and its predecessor stays in use.
-async fn reload_on_change(directory: PathBuf, certificates: PublicCertificates, mut known: Stamps) {
+async fn reload_on_change(
+    directory: PathBuf,
+    certificates: PublicCertificates,
+    held: HeldCertificates,
+    mut known: Stamps,
+) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let now = file_stamps(&directory);
@@ -96,6 +109,7 @@ async fn reload_on_change(directory: PathBuf, certificates: PublicCertificates, 
         match certificates.load_directory(&directory) {
             Ok(LoadedCertificates { in_use: shown, failed }) => {
                 tracing::info!(shown, "the certificates for requests from outside were read again");
+                record_terms(&certificates, &held);
                 for error in failed {
                     tracing::warn!(%error, "a certificate for requests from outside stays as it was");
                 }

@@ -4,7 +4,7 @@
 //!
 //! | layer | contents |
 //! | --- | --- |
-//! | `catch_up`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
+//! | `catch_up`, `expiry`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
 //! | `ingress`, `probe`, `vips` | listeners for clients without a sidecar; checks of local endpoints |
 //! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
 //! | `links` | whom this gateway watches, by which path, and whether they are up |
@@ -25,6 +25,7 @@ pub mod control;
 mod dashboard;
 mod east_west;
 mod events;
+pub mod expiry;
 mod explain;
 mod fetch;
 #[cfg(test)]

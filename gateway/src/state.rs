@@ -28,6 +28,7 @@ use isthmus_sources::SourceState;
 pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach, route_object};
 use tokio::sync::watch;
 
+use crate::expiry::HeldCertificates;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::{InPod, Injector};
 use crate::live::Live;
@@ -96,6 +97,8 @@ pub struct AdminState {
     pub paths: PathTable,
     /// This gateway's certificate from istiod, if the cluster also runs Istio.
     pub istiod: Option<Istiod>,
+    /// The certificates from files and objects.
+    pub certificates: HeldCertificates,
     /// Reads the state of the registry's replicas.
     pub replicas: ReplicasReader,
     /// The private key that unseals the root's key, for backups and rotations.
@@ -111,6 +114,7 @@ impl AdminState {
             pod: self.pod.clone()?,
             domain: self.config.site().trust_domain(),
             istio: self.config.istio.clone(),
+            certificates: self.certificates.clone(),
             registry: self.registry.clone(),
             status: self.status.clone(),
         })

@@ -1,6 +1,7 @@
 //! Metrics and readiness, each on a port of its own that may be exposed to a scraper or a kubelet.
 
 mod cluster_info;
+mod expiry_gauges;
 mod replica_gauges;
 
 use std::net::SocketAddr;
@@ -13,6 +14,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use cluster_info::ClusterInfo;
+use expiry_gauges::ExpiryGauges;
 use isthmus_api::{EventKey, EventKind};
 use isthmus_config::Listen;
 use isthmus_model::health::Reach;
@@ -92,6 +94,7 @@ struct Gauges {
     sidecars_silent: Gauge,
     replicas: ReplicaGauges,
     clusters: ClusterInfo,
+    expiry: ExpiryGauges,
     failovers: Family<FailoverLabels, Gauge>,
     state: AdminState,
 }
@@ -158,6 +161,7 @@ impl Gauges {
         group.register("failover_seconds", help, Family::clone(&failovers));
         let replicas = ReplicaGauges::register(group);
         let clusters = ClusterInfo::register(group);
+        let expiry = ExpiryGauges::register(group);
         Self {
             registry,
             calls,
@@ -180,6 +184,7 @@ impl Gauges {
             sidecars_silent,
             replicas,
             clusters,
+            expiry,
             failovers,
             state,
         }
@@ -215,6 +220,7 @@ impl Gauges {
         replicas.replicas.retain(|replica| !now.is_switched_off(replica.member.node));
         self.replicas.read(&replicas);
         self.clusters.update(&now.clusters());
+        self.expiry.update(&now.held_certificates(), now.system_time());
         self.failovers.clear();
         for event in self.state.live.ongoing_events() {
             if let EventKey { kind: EventKind::Failover, service: Some(service), cluster: Some(cluster), .. } =

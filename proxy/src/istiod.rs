@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use isthmus_identity::tls::{IstioCredentials, istio_csr, server_name, server_tls_config};
-use isthmus_identity::{PrivateKey, clock};
+use isthmus_identity::{CertificateTerm, PrivateKey, clock};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::value::backoff::Backoff;
 use isthmus_settings::istio::{IstioConfig, ROOTS_FILE, TOKEN_FILE, TRUST_DOMAIN};
@@ -82,6 +82,12 @@ impl Istiod {
             let failure = self.failure();
             io::Error::other(format!("no certificate from istiod: {}", failure.as_deref().unwrap_or("waiting for it")))
         })
+    }
+
+    /// Returns the term of Istio's authority that ends first, as of the last certificate.
+    #[must_use]
+    pub fn authority(&self) -> Option<CertificateTerm> {
+        self.0.borrow().credentials.as_ref()?.authority().cloned()
     }
 
     /// Returns why the last request for the certificate failed, if it did.

@@ -32,6 +32,7 @@ pub mod signer;
 pub mod stored;
 pub mod succession;
 pub mod takeover;
+mod term;
 pub mod tls;
 pub mod token;
 pub mod verify;
@@ -50,6 +51,7 @@ pub use keyring::{GatewayCredentials, GatewayKeys};
 pub use request::{CSR_LEN_MAX, csr_key_digest};
 pub use sealing::{OpeningKey, seal};
 pub use stored::StoredIdentity;
+pub use term::CertificateTerm;
 pub use tls::{
     ClientAuth, ClientAuthorities, Expected, ExportedSvid, FormerIdentity, IngressTls, IngressTlsOptions,
     InlineCertificate, LiveIdentity, LoadedCertificates, PublicCertificates, SelfSigned, TlsPeer, pinned_client_config,

@@ -77,6 +77,12 @@ impl KubeCluster {
         &self.config.cluster_url
     }
 
+    /// The user's client certificate in PEM, if the kubeconfig has one that no plug-in renews.
+    #[must_use]
+    pub fn client_certificate(&self) -> Option<Vec<u8>> {
+        transport::client_chain(&self.config.auth_info).ok()?
+    }
+
     /// Logs in, unless the last credential is still valid, and returns a client that renews it. There is no timeout,
     /// because a person may have to use a browser.
     ///

@@ -56,14 +56,18 @@ pub(crate) fn build_client(config: &Config) -> anyhow::Result<Client> {
     Ok(Client::new(service, &config.default_namespace))
 }
 
+/// Reads the user's client certificate and its issuers, in PEM.
+pub(crate) fn client_chain(user: &kube::config::AuthInfo) -> anyhow::Result<Option<Vec<u8>>> {
+    data_or_file(user.client_certificate_data.as_deref(), user.client_certificate.as_deref())
+}
+
 /// Builds the TLS configuration without parsing the client certificate. rustls parses only X.509 version 3, but
 /// `openssl x509 -req` creates version 1 before OpenSSL 3.2.
 fn tls_config(config: &Config) -> anyhow::Result<ClientConfig> {
     let mut anonymous = config.clone();
     let user = std::mem::take(&mut anonymous.auth_info);
     let mut tls = anonymous.rustls_client_config()?;
-    let chain = data_or_file(user.client_certificate_data.as_deref(), user.client_certificate.as_deref())?;
-    let Some(chain) = chain else { return Ok(tls) };
+    let Some(chain) = client_chain(&user)? else { return Ok(tls) };
     let chain = CertificateDer::pem_slice_iter(&chain)
         .collect::<Result<_, _>>()
         .context("the kubeconfig's client certificate is not valid PEM")?;

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::east_west::EastWestListener;
+use crate::expiry::HeldCertificates;
 use crate::fetch::FetchAllowlist;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
@@ -174,6 +175,21 @@ pub(super) async fn watch_services(
         CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };
     Ok((source, catalog, health, Fetched { programs, token_keys, unknown_keys, problems }))
+}
+
+/// Starts recording the certificates of the service source and its catalog. The listeners add their own.
+pub(super) fn watch_certificates(
+    config: &GatewayConfig,
+    catalog: SharedWatch<LocalCatalog>,
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> HeldCertificates {
+    let certificates = HeldCertificates::default();
+    if matches!(config.source, CatalogSource::Api(_)) {
+        certificates.record_kubeconfig();
+    }
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(certificates.clone().follow_backends(catalog)));
+    certificates
 }
 
 /// Returns a channel with only the catalog of the source's state.

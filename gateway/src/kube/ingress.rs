@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{InPod, LastFailure};
+use crate::expiry::HeldCertificates;
 use crate::ingress::FrontProxies;
 
 /// The pause before a port is bound again. Its former listener closes within milliseconds.
@@ -45,13 +46,14 @@ impl InPod {
         &self,
         plane: &DataPlane,
         proxies: FrontProxies,
+        held: HeldCertificates,
         tasks: &TaskTracker,
         shutdown: &CancellationToken,
     ) -> watch::Receiver<Arc<UnusableSecrets>> {
         let shared = Arc::new(GatewayPorts::new(plane));
         let (publish, mut unusable) = watch::channel(Arc::default());
         let following =
-            IngressCertificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), publish);
+            IngressCertificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), held, publish);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let _ = timeout(CERTIFICATES_WITHIN, unusable.changed()).await;
         let pod = self.clone();

@@ -17,7 +17,7 @@ use data_encoding::BASE64;
 use isthmus_api::WithSidecar;
 use isthmus_config::kube::{NAMESPACE, WEBHOOK, cause};
 use isthmus_federation::RegistryStatus;
-use isthmus_identity::{CLOCK_SKEW, SelfSigned, certificate_pem, certificate_summary, clock};
+use isthmus_identity::{CLOCK_SKEW, CertificateTerm, SelfSigned, certificate_pem, certificate_summary, clock};
 use isthmus_model::name::{Label, TrustDomain};
 use isthmus_model::registry::Registry;
 use isthmus_proxy::net::accept::accept_each;
@@ -41,6 +41,7 @@ use super::InPod;
 use super::inject::resources::Constraints;
 use super::inject::user::UID_RANGE_ANNOTATION;
 use super::inject::{Injection, InjectionSettings};
+use crate::expiry::{CertificateKind, HeldCertificates};
 use crate::http_server::serve_connection;
 
 const HOST: &str = "isthmus-webhook.isthmus-system.svc";
@@ -78,6 +79,8 @@ pub struct Injector {
     pub domain: TrustDomain,
     /// The way to istiod, if the cluster also runs Istio.
     pub istio: Option<IstioConfig>,
+    /// The record of the webhook's certificate, among others.
+    pub certificates: HeldCertificates,
     /// The registry, which has the root of this gateway's certificate.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The status of this gateway's replica.
@@ -100,7 +103,8 @@ impl Injector {
         let routes = routes.with_state(self.clone());
         let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         let (publish, shown) = watch::channel(None);
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow_certificate(self.pod.client, publish)));
+        let following = follow_certificate(self.pod.client, self.certificates, publish);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         tokio::spawn(async move {
             accept_each(&mut listener, &shutdown, async |stream, peer: SocketAddr| {
                 let entry = gate.wait_for_permit(peer.ip()).await;
@@ -233,7 +237,7 @@ fn is_due(certificate: &[u8], now: SystemTime) -> bool {
 }
 
 /// Publishes a TLS acceptor with the certificate in the Secret.
-async fn follow_certificate(client: Client, publish: watch::Sender<Option<TlsAcceptor>>) {
+async fn follow_certificate(client: Client, held: HeldCertificates, publish: watch::Sender<Option<TlsAcceptor>>) {
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
     let mut known = Vec::new();
     loop {
@@ -247,6 +251,8 @@ async fn follow_certificate(client: Client, publish: watch::Sender<Option<TlsAcc
                 Err(error) => tracing::warn!(%error, "Secret {SECRET} has no usable certificate"),
             }
             known = shown.certificate;
+            let term = CertificateTerm::read(&known);
+            held.replace(CertificateKind::Webhook, term.map(|term| ("of the webhook".to_owned(), term)));
         }
         clock::pause(if is_due(&known, SystemTime::now()) { FIRST_INTERVAL } else { NEXT_INTERVAL }).await;
     }

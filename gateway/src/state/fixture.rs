@@ -253,6 +253,7 @@ impl World {
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),
             istiod: None,
+            certificates: Default::default(),
             paths: Default::default(),
             replicas: Arc::new(replicas),
             opening_key: OpeningKey::generate().expect("made"),

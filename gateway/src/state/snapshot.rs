@@ -1,6 +1,7 @@
 //! The admin API's responses, computed from a snapshot of the watched state. Pure: the snapshot includes the time.
 
 mod availability;
+mod certificates;
 mod clusters;
 mod declaration;
 mod exports;
@@ -43,6 +44,7 @@ use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 pub(crate) use routes::route_object;
 
 use super::{AdminState, ReplicasReader};
+use crate::expiry::HeldCertificates;
 use crate::fetch::problems::FetchProblem;
 use crate::paths::PathReport;
 use crate::probe::unchecked_instances;
@@ -74,6 +76,9 @@ pub(crate) struct GatewaySnapshot {
     paths: Arc<PathReport>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
+    /// The term of Istio's authority that ends first.
+    istio_authority: Option<isthmus_identity::CertificateTerm>,
+    certificates: HeldCertificates,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
     /// Objects that refer to something which cannot be fetched.
     unfetched: BTreeMap<ObjectKey, FetchProblem>,
@@ -108,6 +113,8 @@ impl AdminState {
             refused: self.refused.reasons(),
             paths: self.paths.report(),
             istiod: self.istiod.as_ref().and_then(Istiod::failure),
+            istio_authority: self.istiod.as_ref().and_then(Istiod::authority),
+            certificates: self.certificates.clone(),
             plaintext: self.plaintext.recent_clients(),
             unfetched: self.fetched.problems.all(),
             plugins: self.plugins.borrow().clone(),
@@ -230,6 +237,7 @@ impl GatewaySnapshot {
             .chain(self.inbound_reachability_problems())
             .chain(clocks)
             .chain(self.clock_problem())
+            .chain(self.expiry_problems())
             .chain(refused)
             .chain(self.machine_problems())
             .chain(empty)

@@ -66,6 +66,16 @@ groups:
         for: 1h
         labels: {severity: critical}
         annotations: {summary: "A gateway's certificates end in less than 14 days", runbook: docs/how-to/monitoring.md#alerts}
+      - alert: IsthmusRootEnds
+        expr: isthmus_certificates_expiring{kind="root"} > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "The root certificate ends within 120 days, and all calls with it: run `isthmus ca rotate`", runbook: docs/how-to/monitoring.md#alerts}
+      - alert: IsthmusHeldCertificateEnds
+        expr: isthmus_certificates_expiring{kind!~"root|gateway"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "A certificate ends soon, and was not renewed: `isthmus problem list` names it", runbook: docs/how-to/monitoring.md#alerts}
       - alert: IsthmusVipsUnbound
         expr: isthmus_vips_unbound > 0
         for: 5m

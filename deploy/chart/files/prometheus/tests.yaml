@@ -106,6 +106,27 @@ tests:
             exp_annotations: {summary: "A gateway's certificates end in less than 14 days", runbook: docs/how-to/monitoring.md#alerts}
   - interval: 1m
     input_series:
+      - {series: 'isthmus_certificates_expiring{instance="a",kind="root"}', values: '1x90'}
+      # A root that is new, and one whose rotation began in time.
+      - {series: 'isthmus_certificates_expiring{instance="b",kind="root"}', values: '0x90'}
+      - {series: 'isthmus_certificates_expiring{instance="c",kind="root"}', values: '1x70 0x20'}
+      - {series: 'isthmus_certificates_expiring{instance="b",kind="ingress"}', values: '2x90'}
+      - {series: 'isthmus_certificates_expiring{instance="b",kind="backend_ca"}', values: '0x90'}
+      # IsthmusCertificateEnds covers this one.
+      - {series: 'isthmus_certificates_expiring{instance="b",kind="gateway"}', values: '1x90'}
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: IsthmusRootEnds
+        exp_alerts:
+          - exp_labels: {instance: a, kind: root, severity: warning}
+            exp_annotations: {summary: "The root certificate ends within 120 days, and all calls with it: run `isthmus ca rotate`", runbook: docs/how-to/monitoring.md#alerts}
+      - eval_time: 25m
+        alertname: IsthmusHeldCertificateEnds
+        exp_alerts:
+          - exp_labels: {instance: b, kind: ingress, severity: warning}
+            exp_annotations: {summary: "A certificate ends soon, and was not renewed: `isthmus problem list` names it", runbook: docs/how-to/monitoring.md#alerts}
+  - interval: 1m
+    input_series:
       - {series: 'isthmus_vips_unbound{instance="a"}', values: '3x90'}
     alert_rule_test:
       - eval_time: 25m

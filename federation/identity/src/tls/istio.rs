@@ -22,6 +22,7 @@ use crate::certificate::{self, ValidityPeriod};
 use crate::error::{IdentityError, VerifyError};
 use crate::file::encode_pem;
 use crate::key::PrivateKey;
+use crate::term::CertificateTerm;
 
 /// Returns a CSR for `key` in PEM. istiod takes the identity from the caller's token, but cert-manager's istio-csr also
 /// requires the SPIFFE ID `name` as the only name in the CSR.
@@ -38,6 +39,7 @@ pub fn istio_csr(key: &PrivateKey, name: Option<String>) -> Result<String, Ident
 pub struct IstioCredentials {
     own: Arc<SingleCertAndKey>,
     window: ValidityPeriod,
+    authority: Option<CertificateTerm>,
     /// Istio's trust domain: that of the own certificate.
     domain: Arc<str>,
     roots: Arc<RootCertStore>,
@@ -63,6 +65,8 @@ impl IstioCredentials {
         let domain = uris.first().and_then(|uri| uri.strip_prefix("spiffe://")?.split('/').next());
         let domain = domain.ok_or_else(|| flawed("it has no SPIFFE ID"))?.into();
         let window = ValidityPeriod::of(&leaf);
+        let issuers = chain.iter().skip(1).filter_map(|der| CertificateTerm::read(der));
+        let authority = issuers.chain(CertificateTerm::first_to_end(last.as_bytes())).min_by_key(|one| one.not_after);
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read(last));
         let roots = Arc::new(roots);
@@ -78,13 +82,19 @@ impl IstioCredentials {
             .with_cert_resolver(own.clone());
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(Self { own, window, domain, roots, server: Arc::new(server) })
+        Ok(Self { own, window, authority, domain, roots, server: Arc::new(server) })
     }
 
     /// The certificate's expiry time.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.window.not_after
+    }
+
+    /// The term of the issuer or root that ends first.
+    #[must_use]
+    pub fn authority(&self) -> Option<&CertificateTerm> {
+        self.authority.as_ref()
     }
 
     /// The configuration for Istio's clients. It verifies their chain; [`client`](Self::client) checks the name.

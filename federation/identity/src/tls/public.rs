@@ -1,7 +1,8 @@
 //! Server certificates for external clients. The operator supplies them in files or Secrets; the federation does not
 //! issue them.
 //!
-//! A client gets the first certificate that is valid for its SNI and has a kind of key that it supports.
+//! A client gets the first certificate that is valid for its SNI and has a kind of key that it supports. One that has
+//! expired, or is not valid yet, is the last resort.
 //!
 //! Files are read and parsed when they change; a handshake only looks up a name. An unusable file does not block the
 //! renewal of other certificates, and its last good version stays in use.
@@ -11,6 +12,7 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use parking_lot::RwLock;
 use rustls::SignatureScheme;
@@ -22,6 +24,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use super::PROVIDER;
 use crate::error::IdentityError;
 use crate::file::{Secrecy, read_pem};
+use crate::{CertificateTerm, clock};
 
 /// The most certificates in a chain; public CAs use two or three.
 const CHAIN_LEN_MAX: usize = 8;
@@ -37,6 +40,8 @@ struct ServerCertificate {
     /// The certificate's DNS names, in lower case; `*.` matches one label (RFC 9525 §6.3). IP addresses are left out,
     /// because SNI cannot carry them (RFC 6066 §3). The names only select a certificate; the client validates it.
     names: Arc<HashSet<String>>,
+    /// The leaf's term, or that of its issuer in the chain if that ends earlier.
+    term: Arc<CertificateTerm>,
 }
 
 /// A certificate that is not in a file.
@@ -57,6 +62,21 @@ impl ServerCertificate {
             && (self.names.contains(name)
                 || name.split_once('.').is_some_and(|(_, parent)| self.names.contains(&format!("*.{parent}"))))
     }
+
+    /// Whether this certificate serves all clients of `old` once that has ended.
+    fn replaces(&self, old: &Self, now: SystemTime) -> bool {
+        self.term.not_after > old.term.not_after
+            && self.term.not_before <= old.term.not_after.max(now)
+            && self.key.key.algorithm() == old.key.key.algorithm()
+            && old.names.iter().all(|name| self.names.contains(name) || self.is_valid_for(name))
+    }
+}
+
+/// Returns the first of `fitting` that is within its term, or else the first. A client then reports the true cause.
+fn prefer_current<'a>(mut fitting: impl Iterator<Item = &'a ServerCertificate>) -> Option<&'a ServerCertificate> {
+    let now = clock::now();
+    let first = fitting.next()?;
+    std::iter::once(first).chain(fitting).find(|shown| shown.term.contains(now)).or(Some(first))
 }
 
 /// The result of loading certificates.
@@ -134,7 +154,18 @@ impl PublicCertificates {
     /// Whether the certificate selected for the SNI `name` is also valid for `host`.
     #[must_use]
     pub fn covers(&self, name: &str, host: &str) -> bool {
-        self.all().iter().find(|shown| shown.is_valid_for(name)).is_some_and(|shown| shown.is_valid_for(host))
+        let all = self.all();
+        prefer_current(all.iter().filter(|shown| shown.is_valid_for(name)))
+            .is_some_and(|shown| shown.is_valid_for(host))
+    }
+
+    /// Returns the name and the term of each certificate that no other one replaces.
+    #[must_use]
+    pub fn terms(&self) -> Vec<(PathBuf, CertificateTerm)> {
+        let all = self.all();
+        let now = clock::now();
+        let needed = all.iter().filter(|old| !all.iter().any(|next| next.replaces(old, now)));
+        needed.map(|shown| (shown.file.clone(), CertificateTerm::clone(&shown.term))).collect()
     }
 
     fn all(&self) -> Arc<[ServerCertificate]> {
@@ -149,9 +180,9 @@ impl PublicCertificates {
         has_default: bool,
     ) -> Option<Arc<CertifiedKey>> {
         let all = self.all();
-        let mut usable = all.iter().filter(|shown| shown.key.key.choose_scheme(schemes).is_some());
-        let valid = usable.clone().find(|shown| shown.is_valid_for(name));
-        valid.or_else(|| usable.next().filter(|_| has_default)).map(|shown| shown.key.clone())
+        let usable = all.iter().filter(|shown| shown.key.key.choose_scheme(schemes).is_some());
+        let valid = prefer_current(usable.clone().filter(|shown| shown.is_valid_for(name)));
+        valid.or_else(|| prefer_current(usable).filter(|_| has_default)).map(|shown| shown.key.clone())
     }
 }
 
@@ -185,6 +216,12 @@ fn parse(file: &Path, chain: &[u8], key_file: &Path, key: &[u8]) -> Result<Serve
     let names = names
         .filter_map(|name| if let GeneralName::DNSName(name) = name { Some(name.to_ascii_lowercase()) } else { None });
     let names = Arc::new(names.collect());
+    // Certificates further up do not count: chains carry expired cross-signatures, which clients skip.
+    let issuers =
+        rest.iter().filter(|(_, one)| one.subject() == last.issuer()).map(|(_, one)| CertificateTerm::of(one));
+    let own = CertificateTerm::of(&last);
+    let issuer = issuers.max_by_key(|issuer| issuer.not_after).filter(|issuer| issuer.not_after < own.not_after);
+    let term = Arc::new(issuer.map_or(own.clone(), |issuer| CertificateTerm { not_before: own.not_before, ..issuer }));
     let mut ordered = vec![leaf.clone()];
     // Each certificate is followed by its issuer's, which clients of TLS 1.2 may demand (RFC 5246 §7.4.2).
     while !rest.is_empty() {
@@ -192,12 +229,12 @@ fn parse(file: &Path, chain: &[u8], key_file: &Path, key: &[u8]) -> Result<Serve
         ordered.push(next.clone());
         last = issuer;
     }
-    Ok(ServerCertificate { file: file.to_owned(), key: Arc::new(CertifiedKey::new(ordered, key)), names })
+    Ok(ServerCertificate { file: file.to_owned(), key: Arc::new(CertifiedKey::new(ordered, key)), names, term })
 }
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair};
+    use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, date_time_ymd};
 
     use super::*;
     use crate::file::{write_certificate, write_pem};
@@ -241,6 +278,38 @@ mod tests {
         assert!(certificates.covers("www.example.com", "example.com"));
         assert!(!certificates.covers("www.example.com", "api.example.com"), "the other one is");
         assert!(certificates.covers("api.example.com", "x.example.com"));
+    }
+
+    #[test]
+    fn of_two_that_fit_the_current_one_is_used_and_a_replaced_one_is_not_announced() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for (name, host, from, until, algorithm) in [
+            ("a-expired", "www.example.com", 2000, 2001, &PKCS_ECDSA_P256_SHA256),
+            ("b-early", "www.example.com", 3000, 3001, &PKCS_ECDSA_P256_SHA256),
+            ("c-current", "*.example.com", 2002, 2900, &PKCS_ECDSA_P256_SHA256),
+            ("d-alone", "example.org", 2000, 2001, &PKCS_ECDSA_P256_SHA256),
+            ("e-other-clients", "www.example.com", 2000, 2001, &PKCS_ED25519),
+        ] {
+            let key = KeyPair::generate_for(algorithm).expect("a key");
+            let mut params = CertificateParams::new([host.to_owned()]).expect("names");
+            params.not_before = date_time_ymd(from, 1, 1);
+            params.not_after = date_time_ymd(until, 1, 1);
+            let certificate = params.self_signed(&key).expect("signed");
+            write_certificate(&directory.path().join(format!("{name}.crt")), certificate.der()).expect("written");
+            write_key(directory.path(), name, &key);
+        }
+        let certificates = PublicCertificates::default();
+        certificates.load_directory(directory.path()).expect("read");
+        let shown = |name: &str| {
+            let chosen = certificates.choose(name, &[SignatureScheme::ECDSA_NISTP256_SHA256], true)?;
+            certificates.all().iter().position(|shown| Arc::ptr_eq(&shown.key, &chosen))
+        };
+        assert_eq!(["www.example.com", "example.org", "example.net"].map(shown), [Some(2), Some(3), Some(2)]);
+        assert!(certificates.covers("www.example.com", "api.example.com"), "by the one that is presented");
+
+        let announced = certificates.terms().into_iter().map(|(file, _)| file);
+        let expected = ["b-early.crt", "c-current.crt", "d-alone.crt", "e-other-clients.crt"];
+        assert_eq!(announced.collect::<Vec<_>>(), expected.map(|name| directory.path().join(name)));
     }
 
     #[test]

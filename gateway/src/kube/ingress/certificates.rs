@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_config::kube::{NAMESPACE, cause};
-use isthmus_identity::{ClientAuthorities, IngressTls, IngressTlsOptions, InlineCertificate, PublicCertificates};
+use isthmus_identity::{
+    CertificateTerm, ClientAuthorities, IngressTls, IngressTlsOptions, InlineCertificate, PublicCertificates,
+};
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::ingress::{CaBundleRef, ClientMode, IngressListener};
 use isthmus_model::rules::tenancy::SharedLimit;
@@ -16,6 +18,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{Api, Client, Error};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+
+use crate::expiry::{CertificateKind, HeldCertificates};
 
 /// How often to look for renewed certificates.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -95,6 +99,7 @@ impl IngressCertificates {
         mut self,
         mut view: watch::Receiver<Arc<View>>,
         ports: Arc<GatewayPorts>,
+        held: HeldCertificates,
         publish: watch::Sender<Arc<UnusableSecrets>>,
     ) {
         let mut look_at = Instant::now();
@@ -114,6 +119,7 @@ impl IngressCertificates {
                 authorities: authorities.report(found.authorities, now),
             };
             ports.set_certificates(self.build_tls_configs(&wanted));
+            self.record_terms(&wanted, &held);
             look_at = if is_due { Instant::now() + LOOK_INTERVAL } else { look_at };
             let next = if unusable == UnusableSecrets::default() {
                 look_at
@@ -130,6 +136,20 @@ impl IngressCertificates {
                 return;
             }
         }
+    }
+
+    /// Records the terms of the certificates in use, and of the authorities of clients.
+    fn record_terms(&self, wanted: &TlsChains, held: &HeldCertificates) {
+        let presented = self.made.values().flat_map(|(.., tls)| tls.certificates.terms());
+        let presented = presented.map(|(secret, term)| (format!("in Secret {}", secret.display()), term));
+        held.replace(CertificateKind::Ingress, presented.collect::<BTreeMap<_, _>>());
+
+        let objects: BTreeSet<_> = wanted.values().flat_map(|tls| client_ca_refs(tls)).collect();
+        let authorities = objects.into_iter().filter_map(|object| {
+            let term = CertificateTerm::first_to_end(self.data_entry(object, AUTHORITIES).ok()?)?;
+            Some((format!("of the clients' authority in {}", object.name()), term))
+        });
+        held.replace(CertificateKind::ClientAuthority, authorities);
     }
 
     /// Reads the objects that are new or missing, or with `reread_all` all.
