@@ -25,5 +25,5 @@ pub use enroll::{EnrollError, EnrolledGateway, load_enrollment};
 pub use found::{FOUNDER, ask_root, found_federation, found_signed, found_under, founder_key};
 pub use join::{find_peer, join};
 pub(crate) use readmission::ReadmissionService;
-pub use recover::{Discarded, RecoverError, Remains, discard, read_surviving_state, recover};
+pub use recover::{Discarded, RecoverError, Remains, discard, read_surviving_state, recover, recover_under};
 pub use restore::{RestoreError, Restored, restore};

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{
-    GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
+    CertificateTerm, GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
 };
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{NodeCertificates, NodeId, NodeRecord, Requests};
-use isthmus_model::registry::trust::Trust;
+use isthmus_model::registry::trust::{Root, Trust};
 use isthmus_model::value::digest::Digest;
 use membership_check::MembershipChecker;
 use parking_lot::{Mutex, MutexGuard};
@@ -32,7 +32,7 @@ use crate::member::data_dir::DataDir;
 use crate::node::Handle;
 
 pub use membership_check::PeerDialOptions;
-pub use membership_status::IdentityStatus;
+pub use membership_status::{IdentityStatus, ROOT_EXPIRED};
 
 /// How often to check whether renewal is due.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -113,11 +113,15 @@ impl OwnIdentity {
 
     /// Whether renewal is due: two thirds of the certificates' lifetime have passed, the clock was set back to before
     /// their validity period, or the signing root has changed.
-    fn is_due(&self, node: &NodeRecord, issuer: &Digest, now: SystemTime) -> bool {
+    ///
+    /// Certificates that end with their root are kept. Ever shorter ones would gain nothing, and would use up the
+    /// gateway's limit of certificates, which the rotation needs.
+    fn is_due(&self, node: &NodeRecord, issuer: &Root, now: SystemTime) -> bool {
         let (not_before, not_after) = self.lifetime;
         let life = not_after.duration_since(not_before).unwrap_or_default();
-        let outdated = node.latest().is_some_and(|issued| issued.certificates.root != *issuer);
-        outdated || !(not_before..not_before + life * 2 / 3).contains(&now)
+        let outdated = node.latest().is_some_and(|issued| issued.certificates.root != issuer.key);
+        let can_be_extended = || end_of(issuer).is_none_or(|end| end > not_after);
+        outdated || now < not_before || (now >= not_before + life * 2 / 3 && can_be_extended())
     }
 
     /// Applies the registry's roots and denied keys.
@@ -162,7 +166,7 @@ impl OwnIdentity {
     /// Returns the certificate request to propose, if any. Its keys are kept until they are certified.
     fn renewal_request(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         let (Some(node), Some(trust)) = (registry.nodes().get(&self.node), registry.trust()) else { return Ok(None) };
-        let is_due = self.is_unknown(node) || self.is_due(node, &trust.issuer().key, clock::now());
+        let is_due = self.is_unknown(node) || self.is_due(node, trust.issuer(), clock::now());
         if self.next.is_none() && !is_due {
             return Ok(None);
         }
@@ -244,6 +248,8 @@ impl OwnIdentity {
     /// Applies the registry's roots and any issued certificates. Returns the renewal request to propose, if any.
     fn reconcile(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         self.apply_trust(registry);
+        let root_end = registry.trust().and_then(|trust| end_of(trust.issuer())).map(Into::into);
+        self.standing.send_if_modified(|known| std::mem::replace(&mut known.root_expires_at, root_end) != root_end);
         let request = self.renewal_request(registry);
         // If the installation fails, restart the renewal with new keys.
         self.install_if_issued(registry).inspect_err(|_| self.discard_pending_keys())?;
@@ -257,6 +263,10 @@ impl OwnIdentity {
             tracing::error!(%error, "cannot delete the keys of a failed certificate renewal");
         }
     }
+}
+
+fn end_of(root: &Root) -> Option<SystemTime> {
+    CertificateTerm::read(&root.certificate.0).map(|term| term.not_after)
 }
 
 /// The identity, shared by the registry watcher and the membership check. They run concurrently, because a check takes

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use attempts::{AttachAttempts, AuthMethod, ControlAddr};
-use isthmus_identity::{BearerToken, LiveIdentity, clock};
+use isthmus_identity::{BearerToken, CertificateTerm, LiveIdentity, clock};
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::locality::Locality;
@@ -57,6 +57,9 @@ pub(crate) const STARTING_GATEWAY_WITHIN: Duration = Duration::from_secs(4);
 /// The capacity of the queue of lookups from the data plane to the agent. The queue does not drain without a gateway; a
 /// request that finds it full waits as long as it would for an answer.
 pub const DEMAND_LEN: usize = 1024;
+
+/// The cause behind every failure to attach once the sidecar's roots have expired.
+const ROOTS_EXPIRED: &str = "the root certificate that this sidecar knows has expired (docs/how-to/expired-root.md): ";
 
 /// The agent's configuration.
 #[derive(Clone, Debug)]
@@ -366,6 +369,8 @@ impl Agent {
         let heard_at = self.state.borrow().heard_at;
         let silence = heard_at.and_then(|at| now.duration_since(at).ok()).map(|silence| silence.as_secs());
         let generation = self.state.borrow().generation;
+        let cause = if self.have_roots_expired(now) { ROOTS_EXPIRED } else { "" };
+        let error = format!("{cause}{error}");
         let problem = format!("{gateway}: {error}");
         // An unreachable gateway is one event, not one per attempt.
         if self.last_errors.insert(proof, problem.clone()).as_ref() == Some(&problem) {
@@ -382,6 +387,11 @@ impl Agent {
             }
             state.problem = Some(problem);
         });
+    }
+
+    fn have_roots_expired(&self, now: SystemTime) -> bool {
+        let has_expired = |root: &[u8]| CertificateTerm::read(root).is_some_and(|term| term.not_after <= now);
+        self.identity.trust().is_some_and(|trust| trust.roots().all(has_expired))
     }
 
     /// Publishes the stream's view, unless it is held back until it covers all subscriptions. `force` ends that wait.

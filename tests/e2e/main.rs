@@ -19,6 +19,7 @@ mod databases;
 mod distance;
 mod edge;
 mod exhaustion;
+mod expired_root;
 mod expiring_certificates;
 mod extension;
 mod failover;

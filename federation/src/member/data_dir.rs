@@ -63,6 +63,9 @@ pub struct NodeFile {
     /// The key digests of roots that are newer than those in the local registry, kept until the registry catches up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successors: Vec<Digest>,
+    /// The key digest of the root that replaces the expired ones, from an operator. It is kept until the root is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_root: Option<Digest>,
 }
 
 /// The reason why indirect paths are enabled by default: the gateway may use relays, and its sidecars may connect
@@ -383,13 +386,20 @@ impl NodeFile {
             indirect_paths: None,
             origin: BootstrapTrust::default(),
             successors: Vec::new(),
+            pinned_root: None,
         }
     }
 
-    /// Replaces the known roots.
+    /// Replaces the known roots, which ends the wait for a pinned one.
     #[must_use]
     pub fn with_roots(self, roots: &[Vec<u8>]) -> Self {
-        Self { roots: roots.iter().map(|root| BASE64.encode(root)).collect(), ..self }
+        Self { roots: roots.iter().map(|root| BASE64.encode(root)).collect(), pinned_root: None, ..self }
+    }
+
+    /// Sets [`Self::pinned_root`].
+    #[must_use]
+    pub fn with_pinned_root(self, pinned_root: Option<Digest>) -> Self {
+        Self { pinned_root, ..self }
     }
 
     /// Sets [`Self::successors`], the key digests of the newer roots.

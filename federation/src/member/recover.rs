@@ -4,13 +4,22 @@
 //! of a restore, including the new lineage by which replicas of the lost and the new registry refuse each other. The
 //! whole local log is applied: no committed entry that the gateway had is lost, and uncommitted entries may be
 //! included. An interrupted recovery resumes where it stopped.
+//!
+//! The same steps replace a root that has expired. The survivor then renews its certificates as the only voter. The
+//! other gateways discard their registries, pin the new root's digest, and are readmitted by their newest keys. The
+//! expired root signs no succession: nobody guards such a key, so only an operator can vouch for the new root.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use isthmus_identity::Recipient;
+use isthmus_identity::{CertificateTerm, IdentityError, Recipient, RootAuthority};
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::registry::trust::{Custody, Envelopes, Root};
+use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_settings::registry::GatewayName;
 
@@ -46,6 +55,24 @@ pub enum RecoverError {
     /// An earlier run was interrupted.
     #[error("a recovery was interrupted here, after the registry was put aside: run this with --force to finish it")]
     Interrupted,
+    /// The root has expired, and the recovery names no other.
+    #[error("the root has expired, so a recovery needs a new one: add --root sealed (docs/how-to/expired-root.md)")]
+    NeedsRoot,
+    /// A new root was named, although the present one is valid.
+    #[error("the root has not expired: replace it with `isthmus ca rotate`, which interrupts no call")]
+    RootValid,
+    /// The gateway's copy of the registry is not one to rely on.
+    #[error("{0} is not a member that may vote: replace the root at a keeper or a voter")]
+    NotVoter(ClusterName),
+    /// The registry refused the new root.
+    #[error("the new root cannot be used: {0}")]
+    Root(#[from] Refusal),
+    /// All known roots have expired, and no digest was given.
+    #[error("the root has expired: add --root-digest with the digest of the new one (docs/how-to/expired-root.md)")]
+    NeedsDigest,
+    /// A digest was given to a gateway that has not lost its root.
+    #[error("this gateway's certificate has not expired, and so neither has its root: leave out --root-digest")]
+    CertificateValid,
     /// The root's key cannot be opened here.
     #[error("{0}")]
     Save(#[from] BackupError),
@@ -78,6 +105,12 @@ pub enum RecoverError {
 impl From<store::OpenError> for RecoverError {
     fn from(error: store::OpenError) -> Self {
         if matches!(error, store::OpenError::InUse { .. }) { Self::Running(error) } else { Self::Store(error) }
+    }
+}
+
+impl From<IdentityError> for RecoverError {
+    fn from(error: IdentityError) -> Self {
+        Self::Enroll(error.into())
     }
 }
 
@@ -121,12 +154,25 @@ fn load_member(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, Re
 /// # Errors
 /// [`RecoverError`]. The recovery can be run again after a failure at any step.
 pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverError> {
+    recover_under(name, data, None)
+}
+
+/// Like [`recover`], and replaces the federation's expired root by `new_root`, if there is one.
+///
+/// # Errors
+/// As for [`recover`]. An interrupted recovery resumes with the root that it began with.
+pub fn recover_under(
+    name: &GatewayName,
+    data: &DataDir,
+    new_root: Option<&RootAuthority>,
+) -> Result<Restored, RecoverError> {
     let member = load_member(name, data)?;
     let now = SystemTime::now().into();
     let registry = data.registry_path();
     let saved = data.recovery_path();
     if registry.exists() {
-        save_recovery_backup(&member, data, now)?;
+        let copy = with_valid_root(store::inspect_file(&registry)?.registry, &member, new_root, now)?;
+        save_recovery_backup(&copy, &member, now)?;
         archive_registry(&registry, now)?;
     } else if !saved.exists() {
         return Err(RecoverError::NoRegistry { path: registry.display().to_string() });
@@ -137,6 +183,35 @@ pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverEr
     let restored = restore(image, &member.opening_key, name, data)?;
     data.remove(&saved)?;
     Ok(restored)
+}
+
+fn has_expired(certificate: &[u8], now: UnixMillis) -> bool {
+    CertificateTerm::read(certificate).is_some_and(|term| UnixMillis::from(term.not_after) <= now)
+}
+
+/// Returns `registry` with `new_root` in place of its expired root, sealed to `member`.
+fn with_valid_root(
+    registry: Registry,
+    member: &EnrolledGateway,
+    new_root: Option<&RootAuthority>,
+    now: UnixMillis,
+) -> Result<Registry, RecoverError> {
+    let is_expired = registry.trust().is_some_and(|trust| has_expired(&trust.issuer().certificate.0, now));
+    let authority = match (new_root, is_expired) {
+        (None, false) => return Ok(registry),
+        (None, true) => return Err(RecoverError::NeedsRoot),
+        (Some(_), false) => return Err(RecoverError::RootValid),
+        (Some(authority), true) => authority,
+    };
+    let cluster = &member.name.cluster;
+    if !registry.nodes().contains_key(&member.node) || !registry.role_of(cluster).may_vote() {
+        return Err(RecoverError::NotVoter(cluster.clone()));
+    }
+
+    let envelope = authority.seal(member.node, &member.opening_key.public())?;
+    let custody = Custody::Sealed { envelopes: Envelopes([(member.node, envelope)].into()) };
+    let root = Root { certificate: authority.certificate().to_vec().into(), key: authority.digest(), custody };
+    Ok(registry.with_replaced_root(cluster, root, now)?)
 }
 
 /// The state that a gateway discarded.
@@ -150,11 +225,11 @@ pub enum Discarded {
 
 /// Moves the registry file aside, on a gateway whose federation was restored or recovered elsewhere. The gateway
 /// receives the new registry when it starts, and never rejoins the old one. If the data directory was rolled back, the
-/// whole membership is moved aside.
+/// whole membership is moved aside. `new_root` is the key digest of the root that has replaced an expired one.
 ///
 /// # Errors
 /// [`RecoverError`].
-pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverError> {
+pub fn discard(name: &GatewayName, data: &DataDir, new_root: Option<Digest>) -> Result<Discarded, RecoverError> {
     let path = data.path().display().to_string();
     let file = data.read_node()?.ok_or(RecoverError::NoMember { path })?;
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
@@ -170,7 +245,16 @@ pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverE
         data.archive_membership(now)?;
         return Ok(Discarded::Membership);
     }
-    data.write_node(&file.without_registry())?;
+    let is_root_expired = file.roots().is_ok_and(|roots| roots.iter().all(|root| has_expired(root, now)));
+    match new_root {
+        None if is_root_expired => return Err(RecoverError::NeedsDigest),
+        // No certificate outlasts its root.
+        Some(_) if UnixMillis::from(load_member(name, data)?.credentials.lifetime().1) > now => {
+            return Err(RecoverError::CertificateValid);
+        }
+        _ => {}
+    }
+    data.write_node(&file.without_registry().with_pinned_root(new_root))?;
     if registry.exists() {
         archive_registry(&registry, now)?;
     }
@@ -183,13 +267,13 @@ fn archive_registry(registry: &Path, now: UnixMillis) -> Result<(), RecoverError
 }
 
 /// Writes a backup of the registry, sealed to the gateway's own key.
-fn save_recovery_backup(member: &EnrolledGateway, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
-    let StoreContents { registry, .. } = store::inspect_file(&data.registry_path())?;
+fn save_recovery_backup(registry: &Registry, member: &EnrolledGateway, now: UnixMillis) -> Result<(), RecoverError> {
+    let data = &member.data;
     let cluster = &member.name.cluster;
     let gateway = &member.name.gateway;
     let opening_key = &member.opening_key;
     let author = Author { cluster, gateway, node: member.node, opening_key, stale_since: None };
-    let sealed = backup::create(&registry, &author, Recipient(opening_key.public()), now)?;
+    let sealed = backup::create(registry, &author, Recipient(opening_key.public()), now)?;
     let saved = data.recovery_path();
     data.write_private(&saved, &sealed)?;
     Ok(())
@@ -202,9 +286,7 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> RecoverEr
 #[cfg(test)]
 mod tests {
     use isthmus_identity::OpeningKey;
-    use isthmus_model::registry::Registry;
     use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
-    use isthmus_model::registry::trust::Envelopes;
     use isthmus_model::value::blob::Blob;
 
     use super::*;
@@ -245,7 +327,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         seeded(&member, &registry);
-        save_recovery_backup(&member, &member.data, UnixMillis(1)).expect("saved");
+        save_recovery_backup(&registry, &member, UnixMillis(1)).expect("saved");
         // Simulate a crash after the registry file was moved away.
         fs::remove_file(member.data.registry_path()).expect("there");
         let recovered = recover(&name(), &member.data).expect("goes on");

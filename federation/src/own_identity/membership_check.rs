@@ -4,6 +4,8 @@
 //! asks at their join endpoint: at startup, and while it has no contact with a quorum. Once a member has
 //! refused it, the gateway queries that member alone while it answers. An expired gateway also tries others at times.
 
+mod pinned_root;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -92,6 +94,8 @@ enum InquiryError {
     Deferred(String),
     #[error("its certificate request awaits the root's signature: see `isthmus csr list` at an administrator")]
     Unsigned,
+    #[error("its root does not have the digest that `isthmus registry discard --root-digest` was given")]
+    OtherRoot,
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -326,6 +330,9 @@ impl MembershipChecker<'_> {
             Err(InquiryError::Unanswered(status)) if is_foreign(status) => {
                 refusals.record_refusal(&target, &root_cause(status));
             }
+            Err(error @ InquiryError::OtherRoot) => {
+                refusals.record_refusal(&target, &error.to_string());
+            }
             Err(_) => refusals.clear(&target),
             Ok(_) => refusals.record_success(&target),
         }
@@ -337,7 +344,7 @@ impl MembershipChecker<'_> {
         registry: &Arc<Registry>,
         way: (&Connect, &HostPort),
     ) -> Result<ReadmissionPeer, InquiryError> {
-        let mut roots = self.own.lock().trusted_roots();
+        let mut roots = self.roots_to_expect(registry, way).await?;
         let unknown = match self.query_with_roots(roots.clone(), registry, way).await {
             Err(InquiryError::Unanswered(status))
                 if matches!(VerifyError::find_in(&status), Some(VerifyError::UnknownRoot(_))) =>

@@ -5,6 +5,11 @@ use std::time::SystemTime;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::value::time::UnixMillis;
 
+/// The cause and the remedy, once the federation's root has expired.
+pub const ROOT_EXPIRED: &str = "the federation's root certificate has expired, unless this clock is ahead. All \
+     certificates ended with it, so no cluster is at fault, and a rotation cannot run. Replace it with \
+     `isthmus registry recover --root sealed` (docs/how-to/expired-root.md)";
+
 /// The state of a gateway's certificates, and the result of its last membership check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdentityStatus {
@@ -15,6 +20,8 @@ pub struct IdentityStatus {
     /// The reason why this gateway could not obtain the new certificates that it needs.
     pub renewal_error: Option<String>,
     pub(super) expires_at: Option<UnixMillis>,
+    /// The end of the root that signs, as far as this gateway knows.
+    pub(super) root_expires_at: Option<UnixMillis>,
 }
 
 impl IdentityStatus {
@@ -42,12 +49,17 @@ impl IdentityStatus {
                 "the federation does not take this gateway back: {refusal} (docs/how-to/sites-that-are-off.md)"
             ));
         }
+        let obstacle = self.renewal_error.as_deref().unwrap_or("the request is in progress");
+        if self.is_expired(now) && self.root_expires_at.is_some_and(|end| end <= now) {
+            return Some(format!(
+                "{ROOT_EXPIRED}. Only if it was rotated while this gateway was off, a member renews this gateway: {obstacle}"
+            ));
+        }
         let cause = match &self.renewal_error {
             _ if self.is_expired(now) => "this gateway's certificate has expired, or its clock is ahead",
             Some(_) => "the root was replaced while this gateway was away",
             None => return None,
         };
-        let obstacle = self.renewal_error.as_deref().unwrap_or("the request is in progress");
         Some(format!(
             "{cause}. It gets a new certificate from any member that has a quorum, and has none yet: {obstacle} (docs/how-to/sites-that-are-off.md)"
         ))

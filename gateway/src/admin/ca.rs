@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use isthmus_api::ca as api;
 use isthmus_api::time::moment;
 use isthmus_federation::ProposeError;
+use isthmus_federation::own_identity::ROOT_EXPIRED;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::ISSUED_MAX;
@@ -26,6 +27,7 @@ use crate::state::{AdminState, GatewaySnapshot};
 /// Starts a rotation to the root `next`, unless a rotation is in progress.
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, AdminError> {
     let reading = state.read(SystemTime::now().into());
+    check_root_valid(&reading)?;
     if let Some(root) = under_way(&reading.registry) {
         return already_started(root, next.as_ref());
     }
@@ -45,6 +47,11 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Refuses a rotation after the root's expiry. All other clusters then seem to be down, and might get fenced.
+fn check_root_valid(reading: &GatewaySnapshot) -> Result<(), AdminError> {
+    if reading.has_root_expired() { Err(AdminError::new(StatusCode::CONFLICT, ROOT_EXPIRED)) } else { Ok(()) }
 }
 
 /// Refuses a rotation that could not end, because a gateway may get no further certificate. Only this cluster's
@@ -84,7 +91,9 @@ fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::Rot
 /// must list them all, except absent guests, which are skipped.
 async fn advance_rotation(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, AdminError> {
     let api::Advance { root, from, fence } = request;
-    let missing = state.read(SystemTime::now().into()).pending_clusters(&root, from);
+    let reading = state.read(SystemTime::now().into());
+    check_root_valid(&reading)?;
+    let missing = reading.pending_clusters(&root, from);
     let (absent, missing): (Vec<_>, Vec<_>) =
         missing.into_iter().partition(|one| one.skippable && !fence.contains(&one.name));
     let waits_for: Vec<_> = missing.iter().map(|one| one.name.clone()).collect();

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::audit::AuditEvent;
 use super::node::{Introduction, NodeCertificates, NodeId, NodeRecord, PendingCsrs};
 use super::outcome::Refusal;
-use super::trust::{Custody, Envelope, Envelopes, Root};
-use super::{NODES_MAX, Registry};
+use super::trust::{Custody, Envelope, Envelopes, Root, RotationPhase};
+use super::{NODES_MAX, Registry, retain};
 use crate::name::{ClusterName, Label};
 use crate::registry::token::ClusterRole;
 use crate::value::digest::Digest;
@@ -108,6 +108,22 @@ impl Registry {
         // Gateways certified after the backup have keys that it does not contain. They renew their certificates first.
         self.signatures = None;
         Ok((self, id))
+    }
+
+    /// Replaces an expired root in a copy that is about to be restored. A rotation cannot do that, because gateways
+    /// without valid certificates have no quorum. Members keep their records, and are readmitted by their newest keys.
+    ///
+    /// # Errors
+    /// When the copy contains no federation, or `root` was retired.
+    pub fn with_replaced_root(mut self, by: &ClusterName, root: Root, at: UnixMillis) -> Result<Self, Refusal> {
+        let at = at.max(self.now);
+        let key = root.key;
+        self.federation_mut().ok_or(Refusal::NotFounded)?.trust.replace_roots(root, at)?;
+        // The new root would sign at once for joins that an offline root's operator has never approved.
+        retain(&mut self.nodes, NodeRecord::is_certified);
+        self.record_audit_event(at, by, AuditEvent::RotationStarted { root: key });
+        self.record_audit_event(at, by, AuditEvent::RotationAdvanced { from: RotationPhase::Reissue });
+        Ok(self)
     }
 
     /// Starts a new lineage. Skips the node ids and addresses, and revokes the join tokens, that the previous registry
@@ -214,6 +230,28 @@ mod tests {
         assert!(id > NODES_MAX as NodeId && !after.nodes().contains_key(&2));
         assert!(after.member(&"us-west".parse().expect("valid"), &"gw-1".parse().expect("valid")).is_some());
         assert!(after.denied().contains_key(&fixture::requests(2).gateway_key), "the lost keys are denied");
+    }
+
+    #[test]
+    fn replaced_root_keeps_members_and_fences_and_drops_unsigned_joins() {
+        let east: ClusterName = "us-east".parse().expect("valid");
+        let mut before = copy();
+        apply(&mut before, Command::Fence { cluster: "us-west".parse().expect("valid"), why: "stolen".to_owned() });
+        let id = mint(&mut before, 2, fixture::join("eu-central"));
+        let newcomer = fixture::introduction("eu-central", "gw-1", "r3", 3);
+        apply(&mut before, Command::RedeemToken { id, secret_hash: Digest([2; 32]), newcomer, from: None });
+        apply(&mut before, Command::StartRotation { root: fixture::root(0xbb, [FOUNDER]) });
+
+        let root = fixture::root(0xcc, [FOUNDER]);
+        let after = before.clone().with_replaced_root(&east, root.clone(), NOW).expect("replaced");
+        let trust = after.trust().expect("founded");
+        assert_eq!((trust.roots(), trust.rotation()), (&[root][..], None));
+        assert_eq!(Vec::from_iter(after.nodes().keys()), [&FOUNDER]);
+        assert_eq!((after.departed(), after.denied()), (before.departed(), before.denied()));
+
+        // The same key may come with a new certificate, but a retired one may not return.
+        let replace = |key| after.clone().with_replaced_root(&east, fixture::root(key, [FOUNDER]), NOW).map(drop);
+        assert_eq!([replace(0xcc), replace(ROOT)], [Ok(()), Err(Refusal::RootRetired)]);
     }
 
     #[test]

@@ -223,6 +223,20 @@ impl Trust {
         Ok(true)
     }
 
+    /// Makes `root` the only root at once, and ends any rotation. It may have the key of a root that it replaces.
+    pub(super) fn replace_roots(&mut self, root: Root, at: UnixMillis) -> Result<(), Refusal> {
+        if self.retired.get(&root.key).is_some_and(|retired| retired.saturating_add(RETIRED_ROOT_KEPT) > at) {
+            return Err(Refusal::RootRetired);
+        }
+        let replaced = self.roots.drain(..).filter(|old| old.key != root.key);
+        self.retired.extend(replaced.map(|old| (old.key, at)));
+        self.roots.push(root);
+        self.rotation = None;
+        // A succession would lead a guest to a root that is gone.
+        self.successions.clear();
+        Ok(())
+    }
+
     /// Records that a gateway has completed `phase`.
     pub(super) fn acknowledge_phase(&mut self, node: NodeId, root: &Digest, phase: RotationPhase) -> bool {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);

@@ -9,6 +9,7 @@ use isthmus_api::ca::{
     Advance, Ca, Keeper, Keepers, NextRoot, Rotation, RotationChanged, RotationRequest, RotationStarted,
 };
 use isthmus_config::duration;
+use isthmus_federation::own_identity::ROOT_EXPIRED;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::trust::{Envelopes, RotationPhase};
@@ -234,6 +235,9 @@ impl RotationDriver<'_> {
                     self.advance_phase(&ca, RetryDeadline { until: since + self.args.wait }).await?
                 }
                 RotateAction::Wait => {}
+                RotateAction::Blocked(_) if has_expired_root(&ca) => {
+                    return Err(CliError::Failed(ROOT_EXPIRED.to_owned()));
+                }
                 RotateAction::Blocked(clusters) => return Err(blocked(&clusters)),
                 RotateAction::Unsigned(clusters) => return Err(unsigned(&clusters)),
                 RotateAction::GivenUp => {
@@ -315,6 +319,12 @@ fn unsigned(clusters: &[ClusterName]) -> CliError {
          Export the requests (`isthmus csr list --out FILE`), sign them where the key is, import the answer, and run this again.",
         names.join(", ")
     ))
+}
+
+/// Whether the root that signs has expired, which it may do while the command waits.
+fn has_expired_root(ca: &Ca) -> bool {
+    let now = std::time::SystemTime::now().into();
+    ca.roots.iter().any(|root| root.signs && root.not_after.is_some_and(|end| end <= now))
 }
 
 fn blocked(clusters: &[ClusterName]) -> CliError {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, Discarded};
+use isthmus_model::value::digest::Digest;
 use serde_json::json;
 
 use crate::{CliError, Output, print};
@@ -18,13 +19,22 @@ says so. This command then removes the gateway's membership, and it has to join 
 
 Examples:
   isthmus registry discard --config gateway.yaml
-  isthmus gateway --config gateway.yaml";
+  isthmus gateway --config gateway.yaml
+  # After an expired root was replaced, with the digest that `isthmus registry recover` printed
+  isthmus registry discard --config gateway.yaml --root-digest DIGEST";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The gateway's configuration
     #[arg(short, long, value_name = "FILE")]
     config: PathBuf,
+    /// Trust the root with this key digest, in place of one that has expired
+    #[arg(long, value_name = "DIGEST", value_parser = parse_digest)]
+    root_digest: Option<Digest>,
+}
+
+fn parse_digest(text: &str) -> Result<Digest, &'static str> {
+    Digest::try_from(text.to_owned())
 }
 
 pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
@@ -32,7 +42,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let failed = |error: &dyn std::fmt::Display| CliError::Failed(error.to_string());
     let data = DataDir::open(&config.data_dir).map_err(|error| failed(&error))?;
     let name = config.gateway_name(config.listen.east_west);
-    let discarded = member::discard(&name, &data).map_err(|error| failed(&error))?;
+    let discarded = member::discard(&name, &data, args.root_digest).map_err(|error| failed(&error))?;
     let directory = config.data_dir.display();
     let file = args.config.display();
     let cluster = &config.cluster;

@@ -1,14 +1,19 @@
 //! `isthmus registry recover`.
 
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, Remains, Restored};
+use isthmus_identity::RootAuthority;
+use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::departure::DepartureKind;
 use isthmus_settings::registry::GatewayName;
 use serde_json::json;
 
+use crate::root_source::{RootArgs, RootSource};
 use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
@@ -18,10 +23,15 @@ must not run. Every other gateway that is left comes back with `isthmus registry
 out, it tells what it would do. docs/reference/recovery.md has all steps.
 For a gateway that runs, use `isthmus registry takeover`.
 
+With --root sealed, or --root-cert and --root-key, it also replaces a root that has expired, at a keeper or
+a voter. docs/how-to/expired-root.md has those steps.
+
 Examples:
   isthmus registry recover --config gateway.yaml
   isthmus registry recover --config gateway.yaml --force
-  isthmus gateway --config gateway.yaml";
+  isthmus gateway --config gateway.yaml
+  # After the root has expired
+  isthmus registry recover --config gateway.yaml --root sealed --force";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -31,6 +41,23 @@ pub(crate) struct Args {
     /// Perform the recovery; the old registry cannot be brought back
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    new_root: RootArgs,
+}
+
+/// Returns the root that is to replace an expired one, if the flags name one.
+fn new_root(args: &RootArgs, federation: &FederationDomain) -> Result<Option<RootAuthority>, CliError> {
+    match args.read(federation)? {
+        RootSource::Unsaid => Ok(None),
+        RootSource::New => {
+            let root = RootAuthority::create(federation, SystemTime::now());
+            root.map(Some).map_err(|error| CliError::Failed(error.to_string()))
+        }
+        RootSource::Own(root) => Ok(Some(root)),
+        RootSource::Offline(_) => Err(CliError::Usage(
+            "--root offline: recover with --root sealed, and then run `isthmus ca rotate --root offline`".to_owned(),
+        )),
+    }
 }
 
 pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
@@ -38,8 +65,9 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let failed = |error: &dyn std::fmt::Display| CliError::Failed(error.to_string());
     let data = DataDir::open(&config.data_dir).map_err(|error| failed(&error))?;
     let name = config.gateway_name(config.listen.east_west);
+    let new_root = new_root(&args.new_root, &name.federation)?;
     if args.force {
-        let restored = member::recover(&name, &data).map_err(|error| failed(&error))?;
+        let restored = member::recover_under(&name, &data, new_root.as_ref()).map_err(|error| failed(&error))?;
         return recovered(args, &name, &restored, output);
     }
     let remains = member::read_surviving_state(&name, &data).map_err(|error| failed(&error))?;
@@ -53,6 +81,14 @@ fn others(registry: &Registry, own: u64) -> Vec<String> {
     others.map(|(_, node)| format!("{}/{}", node.cluster, node.gateway)).collect()
 }
 
+/// The clusters that are fenced and have not joined again.
+fn fenced(registry: &Registry) -> Vec<&str> {
+    let members = registry.clusters();
+    let gone = registry.departed().iter().filter(|(cluster, _)| !members.contains(cluster));
+    let fenced = gone.filter(|(_, departure)| matches!(departure.manner, DepartureKind::Fenced { .. }));
+    fenced.map(|(cluster, _)| cluster.as_str()).collect()
+}
+
 fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output: Output) -> String {
     let voter = |id: &u64| match survey.registry.nodes().get(id) {
         Some(node) => format!("{}/{}", node.cluster, node.gateway),
@@ -60,19 +96,20 @@ fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output:
     };
     let voters: Vec<String> = survey.voters.iter().map(voter).collect();
     let others = others(&survey.registry, *node);
+    let fenced = fenced(&survey.registry);
     match output {
         Output::Json => {
             let (term, index) = survey.last;
             let committed = survey.committed;
             let answer = json!({
                 "node": node, "voters": voters, "last_term": term, "last_log": index, "committed": committed,
-                "revision": survey.registry.revision(), "others": others,
+                "revision": survey.registry.revision(), "others": others, "fenced": fenced,
             });
             format!("{answer:#}\n")
         }
         Output::Table => format!(
             "gateway    {}/{} of {}, node {node}\nvoters     {}\nlog        ends in term {} with entry {}; {} are known here to be agreed\n\
-             members    {} other gateways: {}\n",
+             members    {} other gateways: {}\nfenced     {}\n",
             name.cluster,
             name.gateway,
             name.federation,
@@ -82,6 +119,7 @@ fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output:
             survey.committed,
             others.len(),
             others.join(", "),
+            if fenced.is_empty() { "none".to_owned() } else { fenced.join(", ") },
         ),
     }
 }
@@ -89,9 +127,11 @@ fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output:
 fn recovered(args: &Args, name: &GatewayName, restored: &Restored, output: Output) -> Result<(), CliError> {
     let others = others(&restored.registry, restored.node);
     let config = args.config.display();
+    let root = restored.registry.trust().map(|trust| trust.issuer().key);
+    let new_root = root.filter(|_| args.new_root.is_given());
     match output {
         Output::Json => {
-            let answer = json!({ "node": restored.node, "others": others });
+            let answer = json!({ "node": restored.node, "others": others, "root": root });
             print(&format!("{answer:#}\n"))?;
         }
         Output::Table => print(&format!(
@@ -99,10 +139,14 @@ fn recovered(args: &Args, name: &GatewayName, restored: &Restored, output: Outpu
             name.cluster, name.gateway, name.federation
         ))?,
     }
+    if let Some(root) = new_root {
+        notify(format_args!("isthmus: the new root's digest is {root}"));
+    }
+    let digest = new_root.map(|root| format!(" --root-digest {root}")).unwrap_or_default();
     notify(format_args!("isthmus: start it: isthmus gateway --config {config}"));
     if !others.is_empty() {
         notify(format_args!(
-            "isthmus: then on each of {} that is left: stop the gateway, run isthmus registry discard --config FILE, \
+            "isthmus: then on each of {} that is left: stop the gateway, run isthmus registry discard --config FILE{digest}, \
              start it; remove lost clusters with `isthmus cluster leave NAME --now`, or fence stolen ones",
             others.join(", ")
         ));
