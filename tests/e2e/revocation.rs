@@ -10,7 +10,7 @@ use crate::databases::EchoConnection;
 use crate::federation::{Cluster, federate, metric, port, start, text};
 use crate::recovery::wait_for_problem_text;
 use crate::untrusted::export_to;
-use crate::workload::{Client, Mesh, Offer, SIDECAR_STATUS, Workload, answers_from, call, call_vip};
+use crate::workload::{Client, Mesh, Offer, SIDECAR_STATUS, Workload, answers_from, call, call_vip, service_export};
 
 async fn wait_until_ended(connection: &mut EchoConnection, what: &str) {
     wait_until(&format!("{what} to end"), async || !connection.is_alive().await).await;
@@ -92,6 +92,24 @@ async fn a_cluster_that_is_made_untrusted_still_calls_its_own_services() {
     wait_for_problem_text(&west, "only if an export rule names").await;
     wait_until("the export to go", async || call(east.at(port::EGRESS), "ratings").await.is_err()).await;
     assert_reachable_within(&west, "ratings", [client.outbound(), west.at(port::EGRESS)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_standby_that_is_made_untrusted_does_not_take_its_own_calls() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let mut instances = Vec::new();
+    for (cluster, priority) in [(&east, 1), (&west, 2)] {
+        let annotated = format!("shop, annotations: {{isthmus.dev/priority: '{priority}'}}");
+        cluster.write("export.yaml", &service_export("db").replace("shop", &annotated));
+        instances.push(Workload::run(cluster, "db", 10, Mesh::None, Offer::Private).await);
+    }
+    east.sees("db", "us-west", 1).await;
+    answers_from(west.at(port::EGRESS), "db", "us-east").await;
+
+    east.ask(["cluster", "set-role", "us-west", "untrusted"]).await;
+    let has_no_name = async || call(west.at(port::EGRESS), "db").await.is_err_and(|error| error.starts_with("404"));
+    wait_until("the name to go", has_no_name).await;
 }
 
 /// Writes a policy for the instances of `service`.

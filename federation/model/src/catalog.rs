@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, Label, NamespacedName, ServiceName};
 use crate::registry::Registry;
-use crate::registry::exports::RegisteredExport;
+use crate::registry::exports::{ExportsByCluster, RegisteredExport};
 use crate::rules::RouteName;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
@@ -24,7 +24,7 @@ use crate::rules::subsets::{DestinationPolicy, Subsets};
 use crate::rules::telemetry::Telemetry;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
 use crate::service::headless::EXPORTED_INSTANCES_MAX;
-use crate::service::{AppProtocol, Export, LocalService, ServicePort};
+use crate::service::{AppProtocol, Export, LocalService, ServicePort, TrafficClaim};
 use crate::value::freshness::CatalogFreshness;
 use crate::value::time::UnixMillis;
 
@@ -152,7 +152,8 @@ impl LocalCatalog {
     }
 
     /// Returns the export of `name` that the registry lacks because `cluster` is draining, untrusted, or no member any
-    /// more. The cluster's own workloads can still call the service by that name.
+    /// more. The cluster's own workloads can still call the service by that name. A standby that is cut off from its
+    /// active site gets no export, because it would take writes while that site is healthy.
     #[must_use]
     pub fn withheld_export(
         &self,
@@ -165,7 +166,12 @@ impl LocalCatalog {
         // An export rule that names other clusters also holds for this cluster's own callers.
         let is_ruled_out = registry.exporters_of(name).is_some_and(|exporters| !exporters.contains(cluster));
         let export = self.export_of(name).filter(|_| !is_offered && !is_ruled_out)?;
-        Some(RegisteredExport { export, since })
+        let is_standby = export.traffic_claim().is_some_and(|own| {
+            let mut others = registry.exports().get(name).into_iter().flat_map(ExportsByCluster::values);
+            others.any(|other| TrafficClaim::rank(other.export.traffic_claim()) < TrafficClaim::rank(Some(own)))
+        });
+        let is_cut_off = !registry.is_member(cluster) || registry.is_untrusted(cluster);
+        (!is_standby || !is_cut_off).then_some(RegisteredExport { export, since })
     }
 
     /// The ports of a service as its callers use them. If a policy originates TLS to a TCP port, its protocol is

@@ -382,7 +382,7 @@ impl Registry {
         }
     }
 
-    fn is_member(&self, cluster: &ClusterName) -> bool {
+    pub(crate) fn is_member(&self, cluster: &ClusterName) -> bool {
         self.nodes.values().any(|node| node.cluster == *cluster)
     }
 
