@@ -144,7 +144,7 @@ async fn run_stages(
         response = upgrade.respond_and_tunnel(response, &connection.life, until, held);
     }
     if let Some(call) = call {
-        response = response.map(|body| call.watch_body(body));
+        response = response.map(|body| call.watch_response(body));
     }
     Ok(match permit {
         Some(permit) => response.map(|body| body.hold_until_end(permit)),
@@ -198,7 +198,7 @@ async fn serve_inbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     record: &mut RequestRecord,
-    open_call: &mut Option<OpenCall>,
+    open_call: &mut Option<Arc<OpenCall>>,
 ) -> Result<Response<Body>, Error> {
     if record.is_dry_run {
         dry_run::restore_authority(&connection.scope, &mut exchange.request)?;
@@ -218,7 +218,8 @@ async fn serve_inbound(
     if record.is_dry_run {
         return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
-    let call = open_call.insert(OpenCall::of_inbound_request(connection, changes, &endpoints, exchange));
+    let call = open_call.insert(Arc::new(OpenCall::of_inbound_request(connection, changes, &endpoints, exchange)));
+    call.watch_upload(exchange.request.body_mut());
     let LocalEndpoints { addresses, protocol, tls, pooling, istio, service, permitted } = endpoints;
     let servers = ForwardTarget {
         addresses: &addresses,

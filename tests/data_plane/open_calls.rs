@@ -34,7 +34,8 @@ const PAST_GRACE: u32 = 36;
 
 type ViewChange = fn(&mut View);
 
-/// An application that accepts a WebSocket at `/chat`, never answers at `/upload`, and else begins an endless response.
+/// An application that accepts a WebSocket at `/chat`, never answers at `/upload`, answers at once at `/early`, and
+/// else begins an endless response. It goes on reading.
 async fn streams() -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -44,6 +45,7 @@ async fn streams() -> SocketAddr {
                 let head = match read_head(&mut stream).await.split(' ').nth(1) {
                     Some("/chat") => "HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
                     Some("/upload") => "",
+                    Some("/early") => "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n",
                     _ => "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n",
                 };
                 stream.write_all(head.as_bytes()).await?;
@@ -164,6 +166,20 @@ async fn a_stream_is_judged_by_its_own_request_and_reset_as_denied() {
     assert!(!is_open(&mut guest).await);
     let error = admin.into_body().collect().await.expect_err("a reset");
     assert!(format!("{error:?}").contains("INADEQUATE_SECURITY"), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_ends_although_its_response_is_short() {
+    let federation = found();
+    let (west, east) = pair(&federation).await;
+    let mut upload = send(east.address, "POST /early", "transfer-encoding: chunked\r\n").await;
+    upload.write_all(b"1\r\nx\r\n").await.expect("written");
+    assert_eq!(status(&read_head(&mut upload).await), "200");
+
+    say(&west.view, &Selector::All, &[(AuthzAction::Deny, vec![principal(CALLER)])]);
+    pass(PAST_GRACE).await;
+    assert_eq!(west.plane.metrics().forbidden_calls_ended.get(), 1);
+    assert!(timeout(HANG_GUARD, upload.read_u8()).await.expect("an end").is_err());
 }
 
 #[tokio::test(start_paused = true)]

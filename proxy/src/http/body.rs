@@ -15,7 +15,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 pub use received::RequestBody;
 
-use super::body_guard::{BodyEnd, BodyGuard, PassiveGuard};
+use super::body_guard::{BodyEnd, BodyGuard, ForbiddenSignal, PassiveGuard};
 use super::deadline::BodyDeadline;
 use super::fields::strip;
 use super::idle::{BodyIdleHandle, IdleTimer};
@@ -132,7 +132,7 @@ pub struct Body {
     side: Option<Box<BodyIdleHandle>>,
     held: Option<Box<dyn BodyGuard>>,
     deadline: Option<Box<BodyDeadline>>,
-    forbidden: Option<BoxFuture<'static, ()>>,
+    forbidden: Option<Box<ForbiddenSignal>>,
     flow: Option<Box<RequestFlow>>,
     interims: Option<Interims>,
 }
@@ -190,7 +190,7 @@ impl Body {
     /// Fails when `forbidden` completes.
     #[must_use]
     pub(crate) fn until_forbidden(self, forbidden: BoxFuture<'static, ()>) -> Self {
-        Self { forbidden: Some(forbidden), ..self }
+        Self { forbidden: Some(ForbiddenSignal::new(forbidden)), ..self }
     }
 
     /// Records the response in `flow` when the body ends.
@@ -217,6 +217,9 @@ impl Body {
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
+        if self.forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
+            return;
+        }
         match &mut self.content {
             BodyContent::Streamed(incoming) => incoming.gather(cx),
             BodyContent::AttemptBody(lent) => lent.gather(cx),
@@ -298,7 +301,7 @@ impl HttpBody for Body {
         let is_late = deadline.as_mut().is_some_and(|deadline| !content.is_end_stream() && deadline.has_passed(cx));
         let mut frame = if is_late {
             Poll::Ready(Some(Err(BodyError::Idle)))
-        } else if forbidden.take_if(|forbidden| forbidden.as_mut().poll(cx).is_ready()).is_some() {
+        } else if forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
             Poll::Ready(Some(Err(BodyError::Forbidden)))
         } else {
             content.poll_frame(cx)

@@ -1,6 +1,11 @@
-//! Guards that live as long as a body, and are notified of how the body ends.
+//! Guards that live as long as a body: they are notified of how the body ends, or end it.
 
+use std::pin::Pin;
+use std::task::Context;
+
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use http::HeaderMap;
+use parking_lot::Mutex;
 
 use super::body::BodyError;
 
@@ -15,6 +20,20 @@ pub(crate) enum BodyEnd<'a> {
 pub(crate) trait BodyGuard: Send + 'static {
     /// Called when the body ends with trailers or an error, before the reader sees them.
     fn on_end(&mut self, _end: BodyEnd<'_>) {}
+}
+
+/// Signals that a body's call is no longer allowed. The mutex is never locked, and only makes the type `Sync`.
+pub(super) struct ForbiddenSignal(Mutex<MaybeDone<BoxFuture<'static, ()>>>);
+
+impl ForbiddenSignal {
+    pub(super) fn new(forbidden: BoxFuture<'static, ()>) -> Box<Self> {
+        Box::new(Self(Mutex::new(maybe_done(forbidden))))
+    }
+
+    /// Whether the body has to fail. A body that is not read must poll too, or the grace period would not begin.
+    pub(super) fn poll_is_set(&mut self, cx: &mut Context<'_>) -> bool {
+        Pin::new(self.0.get_mut()).poll(cx).is_ready()
+    }
 }
 
 /// A guard that only has to stay alive, and ignores how the body ends.

@@ -32,7 +32,7 @@ pub(super) async fn serve_ingress(
     ingress: &IngressHandshake,
     exchange: &mut Exchange,
     record: &mut RequestRecord,
-    open_call: &mut Option<OpenCall>,
+    open_call: &mut Option<Arc<OpenCall>>,
 ) -> Result<Response<Body>, Error> {
     let changes = AccessChanges::subscribe(connection);
     let listener = &connection.listener;
@@ -75,7 +75,8 @@ pub(super) async fn serve_ingress(
         let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.is_target_changed);
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
             let record_call = |gateways: &_, exchange: &_| {
-                *open_call = Some(OpenCall::at_ingress(connection, changes.clone(), gateways, Some(exchange)));
+                *open_call =
+                    Some(Arc::new(OpenCall::at_ingress(connection, changes.clone(), gateways, Some(exchange))));
             };
             let authorizing =
                 authorize_route(connection, server_name, &called.host, &routes, exchange, is_first, record_call);
@@ -98,7 +99,8 @@ pub(super) async fn serve_ingress(
         return Err(Error::denied(OTHER_GATEWAY));
     }
     let gateways = found.map(|(_, gateways)| gateways).unwrap_or_default();
-    let call = &*open_call.get_or_insert_with(|| OpenCall::at_ingress(connection, changes, gateways, Some(exchange)));
+    let call = &*open_call
+        .get_or_insert_with(|| Arc::new(OpenCall::at_ingress(connection, changes, gateways, Some(exchange))));
     exchange.ingress = found.map(|(_, gateways)| authorize::ingress::peer_header(&connection.plane.view(), gateways));
     let found = found.map(|(matched, _)| matched);
     // The port that the client called says nothing about the backend's port.
@@ -113,6 +115,7 @@ pub(super) async fn serve_ingress(
     // The client's HTTP version says nothing about the application's.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
+    call.watch_upload(exchange.request.body_mut());
     let followed = call.await_response(Box::pin(apply_rule(connection, matched, called, None, exchange, record))).await;
     let mut response = followed.map_err(Error::redacted)?;
     ext_authz::append_headers(response.headers_mut(), &added);

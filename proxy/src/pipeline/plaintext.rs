@@ -60,7 +60,7 @@ async fn copy_opaque_bytes(
     let called = target.services.first().cloned().map_or(CalledDestination::Unknown, CalledDestination::Service);
     let pair = connection.plane.observer().inbound_pair(CallProtocol::Tcp, called, connection.caller_labels(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
-    let call = OpenCall::of_inbound_connection(connection, changes, target.application);
+    let call = Arc::new(OpenCall::of_inbound_connection(connection, changes, target.application));
     let mut until = CloseConditions { idle: None, abort: Some(call.into_abort()) };
     for service in &target.services {
         until = until.or_abort(connection.plane.wait_for_instance_departure(service, target.address, false));

@@ -152,7 +152,7 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
     let copied = async {
         let named = server_name.and_then(|name| routes.find_passthrough_rule(name));
         let (rule, gateways) = named.or_else(|| routes.find_tcp_rule()).ok_or_else(route::no_match)?;
-        let call = OpenCall::at_ingress(&connection, AccessChanges::subscribe(&connection), gateways, None);
+        let call = Arc::new(OpenCall::at_ingress(&connection, AccessChanges::subscribe(&connection), gateways, None));
         authorize::ingress::authorize_connection(&connection, server_name, gateways)?;
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
         let destination = route::connection_backend(plane, rule, called).await?;
@@ -311,7 +311,7 @@ pub(super) struct TunnelTarget<'a> {
     pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<ApplicationPool> + Sync),
     pub(super) tcp: TcpSettings,
     /// The inbound call, whose revocation ends the tunnel.
-    pub(super) call: Option<OpenCall>,
+    pub(super) call: Option<Arc<OpenCall>>,
 }
 
 /// Serves a CONNECT by connecting to the first reachable one of `addresses`. Records the connection's metrics in

@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
 use super::{BodyError, IncomingBody, Made};
+use crate::http::body_guard::ForbiddenSignal;
 use crate::http::idle::{BodyIdleHandle, IdleTimer};
 use crate::http::interim::Interims;
 use crate::http::replay::REPLAYED_WITHIN;
@@ -25,6 +27,7 @@ pub struct RequestBody {
     /// The unread rest of the body; `None` once the body has ended.
     incoming: Option<IncomingBody>,
     side: Option<Box<BodyIdleHandle>>,
+    forbidden: Option<Box<ForbiddenSignal>>,
     /// A guard that is dropped when the body ends.
     held: Option<Box<dyn Send + Sync>>,
     /// The number of bytes received, if they are counted.
@@ -48,6 +51,7 @@ impl RequestBody {
             peeked: Default::default(),
             incoming: Default::default(),
             side: Default::default(),
+            forbidden: Default::default(),
             held: Default::default(),
             byte_counter: Default::default(),
             interims: Default::default(),
@@ -89,6 +93,9 @@ impl RequestBody {
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(in crate::http) fn buffer_small_frames(&mut self, cx: &mut Context<'_>) {
+        if self.forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
+            return;
+        }
         if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.expects_continue) {
             incoming.gather(cx);
         }
@@ -103,6 +110,11 @@ impl RequestBody {
     pub(crate) fn set_idle_timer(&mut self, timer: &IdleTimer) {
         timer.received(self.is_end_stream());
         self.side = Some(BodyIdleHandle::of(timer));
+    }
+
+    /// Makes reading the body fail when `forbidden` completes.
+    pub(crate) fn fail_when_forbidden(&mut self, forbidden: BoxFuture<'static, ()>) {
+        self.forbidden = Some(ForbiddenSignal::new(forbidden));
     }
 
     /// The body's length: as announced, or counted as it arrives.
@@ -157,11 +169,14 @@ impl HttpBody for RequestBody {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { peeked, incoming, side, held, byte_counter, interims, expects_continue } = self.get_mut();
+        let Self { peeked, incoming, side, forbidden, held, byte_counter, interims, expects_continue } = self.get_mut();
         if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next_frame()) {
             return Poll::Ready(Some(Ok(frame)));
         }
         let Some(arriving) = incoming else { return Poll::Ready(None) };
+        if forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
+            return Poll::Ready(Some(Err(BodyError::Forbidden)));
+        }
         if take(expects_continue) {
             interims.iter().for_each(Interims::invite);
         }

@@ -6,12 +6,12 @@
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Response};
-use http_body::Body as _;
+use http_body::{Body as _, SizeHint};
 use isthmus_model::decision::caller::ForwardedClient;
 use isthmus_model::decision::reauthorization::{EstablishedCall, FORBIDDEN_GRACE, Revocation};
 use isthmus_model::name::NamespacedName;
@@ -26,13 +26,13 @@ use tokio::time::{Instant, sleep};
 
 use super::LocalEndpoints;
 use super::judged_request::{JudgedRequest, RequestSnapshot};
-use crate::http::Body;
+use crate::http::{Body, RequestBody};
 use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget};
 
 /// The time between two checks of a call, after a change of the rules. It bounds the cost of frequent changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A response that declares at most this many bytes is no stream, and is left to finish.
-const SHORT_RESPONSE_MAX: u64 = 64 * 1024;
+/// A body that declares at most this many bytes is no stream, and is left to finish.
+const SHORT_BODY_MAX: u64 = 64 * 1024;
 
 /// A subscription to changes of the rules. It must begin before the call is authorized, so that it misses none.
 #[derive(Clone)]
@@ -54,7 +54,9 @@ pub(in crate::pipeline) struct OpenCall {
     /// The original client's address, as claimed by the caller.
     client: Option<IpAddr>,
     /// See [`Exchange::ingress`].
-    ingress: Option<Box<HeaderValue>>,
+    ingress: Option<HeaderValue>,
+    /// The reason, once the call has to end. Its upload and its response each notice that by themselves.
+    ended_by: OnceLock<Revocation>,
 }
 
 enum OpenCallTarget {
@@ -76,7 +78,7 @@ impl OpenCall {
         Self {
             request: (!is_opaque).then(|| RequestSnapshot::of(&JudgedRequest { exchange, scheme: Scheme::Http })),
             client: connection.forwarded_client(exchange),
-            ingress: exchange.ingress.clone().map(Box::new),
+            ingress: exchange.ingress.clone(),
             ..Self::of_inbound_connection(connection, changes, endpoints.addresses[0])
         }
     }
@@ -88,7 +90,15 @@ impl OpenCall {
         application: SocketAddr,
     ) -> Self {
         let target = OpenCallTarget::Application(Mutex::new(application));
-        Self { connection: connection.clone(), changes, target, request: None, client: None, ingress: None }
+        Self {
+            connection: connection.clone(),
+            changes,
+            target,
+            request: None,
+            client: None,
+            ingress: None,
+            ended_by: OnceLock::new(),
+        }
     }
 
     /// Records an external request for a route of `gateways`, or an opaque connection if `exchange` is `None`.
@@ -106,6 +116,7 @@ impl OpenCall {
             request: exchange.map(|exchange| RequestSnapshot::of(&JudgedRequest { exchange, scheme })),
             client: exchange.and_then(|exchange| connection.forwarded_client(exchange)),
             ingress: None,
+            ended_by: OnceLock::new(),
         }
     }
 
@@ -123,34 +134,48 @@ impl OpenCall {
     ) -> Result<Response<Body>, Error> {
         tokio::select! {
             biased;
-            response = response => response,
+            // A forbidden upload fails the request too, and looks like the client's fault.
+            response = response => response.map_err(|error| self.ended_by.get().map_or(error, Error::denied)),
             revocation = self.forbidden() => Err(Error::denied(revocation)),
         }
     }
 
     /// Makes a response's `body` fail when the call has to end.
-    pub(in crate::pipeline) fn watch_body(self, body: Body) -> Body {
-        let is_short = body.size_hint().exact().is_some_and(|length| length <= SHORT_RESPONSE_MAX);
-        if is_short { body } else { body.until_forbidden(self.into_abort()) }
+    pub(in crate::pipeline) fn watch_response(self: Arc<Self>, body: Body) -> Body {
+        if is_short(&body.size_hint()) { body } else { body.until_forbidden(self.into_abort()) }
+    }
+
+    /// Makes a request's `body` fail when the call has to end. An upload can outlast its response, and goes on while
+    /// the client does not read that.
+    pub(in crate::pipeline) fn watch_upload(self: &Arc<Self>, body: &mut RequestBody) {
+        if !is_short(&body.size_hint()) {
+            body.fail_when_forbidden(self.clone().into_abort());
+        }
     }
 
     /// Returns a future that completes when the call has to end.
-    pub(in crate::pipeline) fn into_abort(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move { drop(self.forbidden().await) })
+    pub(in crate::pipeline) fn into_abort(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.forbidden().await;
+        })
     }
 
-    async fn forbidden(&self) -> Revocation {
+    async fn forbidden(&self) -> &Revocation {
         let AccessChanges(mut changes) = self.changes.clone();
         while changes.changed().await.is_ok() {
             if let Some(revocation) = Box::pin(self.lasting_revocation()).await {
-                self.connection.plane.metrics().forbidden_calls_ended.inc();
-                let caller = self.connection.caller().map(tracing::field::display);
-                let address = self.connection.peer.remote_address().map(tracing::field::display);
-                tracing::info!(caller, address, reason = %revocation, "ended an open call that is no longer allowed");
-                return revocation;
+                return self.ended_by.get_or_init(|| self.report(revocation));
             }
         }
         pending().await
+    }
+
+    fn report(&self, revocation: Revocation) -> Revocation {
+        self.connection.plane.metrics().forbidden_calls_ended.inc();
+        let caller = self.connection.caller().map(tracing::field::display);
+        let address = self.connection.peer.remote_address().map(tracing::field::display);
+        tracing::info!(caller, address, reason = %revocation, "ended an open call that is no longer allowed");
+        revocation
     }
 
     /// Checks the call until it has been forbidden for [`FORBIDDEN_GRACE`], or until it is not forbidden.
@@ -208,4 +233,8 @@ impl OpenCall {
         };
         call.revocation(&view)
     }
+}
+
+fn is_short(size: &SizeHint) -> bool {
+    size.exact().is_some_and(|length| length <= SHORT_BODY_MAX)
 }
