@@ -248,7 +248,8 @@ impl OwnIdentity {
     /// Applies the registry's roots and any issued certificates. Returns the renewal request to propose, if any.
     fn reconcile(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         self.apply_trust(registry);
-        let root_end = registry.trust().and_then(|trust| end_of(trust.issuer())).map(Into::into);
+        let roots = registry.trust().map(Trust::roots).unwrap_or_default();
+        let root_end = roots.first().and_then(end_of).map(Into::into);
         self.standing.send_if_modified(|known| std::mem::replace(&mut known.root_expires_at, root_end) != root_end);
         let request = self.renewal_request(registry);
         // If the installation fails, restart the renewal with new keys.

@@ -132,6 +132,9 @@ async fn federation_returns_after_its_root_has_expired_and_a_fenced_cluster_does
     }
     assert_refused(&west, &format!("{RECOVER} --force"), "add --root sealed").await;
     assert_refused(&shop, &format!("{RECOVER} --root sealed --force"), "not a member that may vote").await;
+    certify_authority(&east, "renewed", "3650").await;
+    let same_key = format!("{RECOVER} --root-cert renewed.crt --root-key ca.key --force");
+    assert_refused(&east, &same_key, "eu-central has had this root's key").await;
     assert_refused(&east, DISCARD, "add --root-digest").await;
     let recovered = command(&west, &format!("{RECOVER} --root sealed --force")).await.expect("recovered");
     let discard = format!("{DISCARD} --root-digest {}", text(&recovered["root"]));

@@ -17,6 +17,7 @@ use std::time::SystemTime;
 use isthmus_identity::{CertificateTerm, IdentityError, Recipient, RootAuthority};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::exposure::KeyHolders;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::digest::Digest;
@@ -59,8 +60,14 @@ pub enum RecoverError {
     #[error("the root has expired, so a recovery needs a new one: add --root sealed (docs/how-to/expired-root.md)")]
     NeedsRoot,
     /// A new root was named, although the present one is valid.
-    #[error("the root has not expired: replace it with `isthmus ca rotate`, which interrupts no call")]
+    #[error(
+        "the root has not expired: replace it with `isthmus ca rotate`, which interrupts no call. If its predecessor \
+         has expired during a rotation, recover without a new root (docs/how-to/expired-root.md)"
+    )]
     RootValid,
+    /// The new certificate is for a key that a former keeper has had.
+    #[error("{0} has had this root's key, and is no keeper any more: use a new key, or that cluster could pose as any")]
+    KeyExposed(ClusterName),
     /// The gateway's copy of the registry is not one to rely on.
     #[error("{0} is not a member that may vote: replace the root at a keeper or a voter")]
     NotVoter(ClusterName),
@@ -208,10 +215,25 @@ fn with_valid_root(
         return Err(RecoverError::NotVoter(cluster.clone()));
     }
 
+    check_key_unexposed(&registry, &member.data, &authority.digest())?;
+
     let envelope = authority.seal(member.node, &member.opening_key.public())?;
     let custody = Custody::Sealed { envelopes: Envelopes([(member.node, envelope)].into()) };
     let root = Root { certificate: authority.certificate().to_vec().into(), key: authority.digest(), custody };
     Ok(registry.with_replaced_root(cluster, root, now)?)
+}
+
+/// Refuses to revive the `key` of an expired root if a former keeper has it. The expiry has made its copy worthless.
+fn check_key_unexposed(registry: &Registry, data: &DataDir, key: &Digest) -> Result<(), RecoverError> {
+    if !registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == *key)) {
+        return Ok(());
+    }
+    let mut holders: KeyHolders = data.read_json(&data.key_holders_path())?.unwrap_or_default();
+    holders.update(registry);
+    match holders.former_keepers(registry).pop_first() {
+        Some((_, cluster)) => Err(RecoverError::KeyExposed(cluster)),
+        None => Ok(()),
+    }
 }
 
 /// The state that a gateway discarded.

@@ -20,7 +20,7 @@ pub struct IdentityStatus {
     /// The reason why this gateway could not obtain the new certificates that it needs.
     pub renewal_error: Option<String>,
     pub(super) expires_at: Option<UnixMillis>,
-    /// The end of the root that signs, as far as this gateway knows.
+    /// The end of the oldest trusted root. During a rotation, this gateway's certificate may still be of that one.
     pub(super) root_expires_at: Option<UnixMillis>,
 }
 
