@@ -314,6 +314,11 @@ fn advise_on_secrets(change: &MembershipChange, changed: &MembershipChanged) {
             "isthmus: if {cluster} is stolen and has ever been a keeper, it has the root's key: see docs/how-to/rotate-the-root.md"
         ));
     }
+    if is_distrusted && !is_fence {
+        notify(format_args!(
+            "isthmus: connections that other clusters have opened to {cluster} go on; a fence ends them"
+        ));
+    }
     for id in open_tokens {
         notify(format_args!(
             "isthmus: {cluster} can join under another name with a token that is still open: isthmus token delete {id}"
