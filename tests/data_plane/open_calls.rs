@@ -169,17 +169,27 @@ async fn a_stream_is_judged_by_its_own_request_and_reset_as_denied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_ends_although_its_response_is_short() {
+async fn an_upload_that_outlasts_the_head_of_its_response_is_reset_as_denied() {
     let federation = found();
     let (west, east) = pair(&federation).await;
-    let mut upload = send(east.address, "POST /early", "transfer-encoding: chunked\r\n").await;
-    upload.write_all(b"1\r\nx\r\n").await.expect("written");
-    assert_eq!(status(&read_head(&mut upload).await), "200");
+    let stream = TcpStream::connect(east.address).await.expect("connected");
+    let (mut client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    let mut calls = Vec::new();
+    for path in ["/early", "/events"] {
+        let request = Request::post(format!("http://{HOST}:{HTTP}{path}")).body(()).expect("valid");
+        let (response, mut upload) = client.send_request(request, false).expect("sent");
+        upload.send_data(Bytes::from_static(b"x"), false).expect("sent");
+        calls.push((path, upload, response.await.expect("a response").into_body()));
+    }
 
     say(&west.view, &Selector::All, &[(AuthzAction::Deny, vec![principal(CALLER)])]);
     pass(PAST_GRACE).await;
-    assert_eq!(west.plane.metrics().forbidden_calls_ended.get(), 1);
-    assert!(timeout(HANG_GUARD, upload.read_u8()).await.expect("an end").is_err());
+    assert_eq!(west.plane.metrics().forbidden_calls_ended.get(), 2);
+    for (path, _, response) in &mut calls {
+        let error = response.data().await.expect("no clean end").expect_err("a reset");
+        assert_eq!(error.reason(), Some(h2::Reason::INADEQUATE_SECURITY), "{path}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

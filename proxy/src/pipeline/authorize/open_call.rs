@@ -3,10 +3,12 @@
 //! A call has no timer until the rules change. It keeps what policies saw at its opening: the caller's identity, even
 //! after its certificate has expired, and the request with the claims of its JWT.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::slice;
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -142,7 +144,9 @@ impl OpenCall {
 
     /// Makes a response's `body` fail when the call has to end.
     pub(in crate::pipeline) fn watch_response(self: Arc<Self>, body: Body) -> Body {
-        if is_short(&body.size_hint()) { body } else { body.until_forbidden(self.into_abort()) }
+        // Only an upload shares the call. Its end breaks a short response too.
+        let has_upload = Arc::strong_count(&self) > 1;
+        if is_short(&body.size_hint()) && !has_upload { body } else { body.until_forbidden(self.into_abort()) }
     }
 
     /// Makes a request's `body` fail when the call has to end. An upload can outlast its response, and goes on while
@@ -156,7 +160,12 @@ impl OpenCall {
     /// Returns a future that completes when the call has to end.
     pub(in crate::pipeline) fn into_abort(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.forbidden().await;
+            let mut forbidden = pin!(self.forbidden());
+            // If the upload has ended first, the response must fail as forbidden too, and not as broken.
+            poll_fn(|cx| {
+                if self.ended_by.get().is_some() { Poll::Ready(()) } else { forbidden.as_mut().poll(cx).map(drop) }
+            })
+            .await;
         })
     }
 
