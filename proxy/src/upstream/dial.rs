@@ -102,8 +102,10 @@ impl DialError {
     fn of_handshake(address: SocketAddr, error: io::Error) -> Self {
         match VerifyError::find_in(&error) {
             Some(VerifyError::Unexpected(id)) => Self::Identity(address, Arc::new(id.clone())),
-            _ if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => Self::Closed(address),
-            _ => Self::Tls(address, Arc::new(error)),
+            // rustls shows this error only in its debug format.
+            Some(refusal) => Self::Tls(address, Arc::new(io::Error::other(refusal.clone()))),
+            None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => Self::Closed(address),
+            None => Self::Tls(address, Arc::new(error)),
         }
     }
 
@@ -470,6 +472,13 @@ mod tests {
         let mut after = None;
         let _ = timeout(HANDSHAKE_WITHIN, dial.report_stall(began, &mut |_| after = Some(began.elapsed()))).await;
         after.expect("a stall").as_millis()
+    }
+
+    #[test]
+    fn refused_certificate_is_explained_in_words() {
+        let expired = tokio_rustls::rustls::Error::from(VerifyError::Expired { ago: Duration::from_secs(5) });
+        let error = DialError::of_handshake(([10, 0, 0, 1], 15443).into(), io::Error::other(expired));
+        assert!(error.to_string().contains("15443: the peer's certificate expired 5s ago"), "{error}");
     }
 
     #[tokio::test(start_paused = true)]
