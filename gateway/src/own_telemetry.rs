@@ -1,5 +1,5 @@
-//! The gateway's own telemetry: its data plane's logs, traces and call counts, the age of problems, and
-//! warnings of expiring certificates.
+//! The gateway's own telemetry: its data plane's logs, traces and call counts, the age of problems, and warnings of
+//! expiring certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

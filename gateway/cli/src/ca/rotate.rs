@@ -3,7 +3,7 @@
 //! The command keeps no state: each step follows from the registry, so any number of runs, sequential or concurrent,
 //! drive the same rotation.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use isthmus_api::ca::{
     Advance, Ca, Keeper, Keepers, NextRoot, Rotation, RotationChanged, RotationRequest, RotationStarted,
@@ -323,7 +323,7 @@ fn unsigned(clusters: &[ClusterName]) -> CliError {
 
 /// Whether the root that signs has expired, which it may do while the command waits.
 fn has_expired_root(ca: &Ca) -> bool {
-    let now = std::time::SystemTime::now().into();
+    let now = SystemTime::now().into();
     ca.roots.iter().any(|root| root.signs && root.not_after.is_some_and(|end| end <= now))
 }
 
