@@ -2,8 +2,11 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
+use serde_json::json;
+use tokio::time::timeout;
 
 use crate::clock::{environment, faketime_library, set_clock};
 use crate::databases::EchoConnection;
@@ -96,20 +99,37 @@ async fn a_cluster_that_is_made_untrusted_still_calls_its_own_services() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_standby_that_is_made_untrusted_does_not_take_its_own_calls() {
+async fn a_standby_that_loses_its_rights_does_not_take_its_own_calls() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let mut instances = Vec::new();
-    for (cluster, priority) in [(&east, 1), (&west, 2)] {
-        let annotated = format!("shop, annotations: {{isthmus.dev/priority: '{priority}'}}");
-        cluster.write("export.yaml", &service_export("db").replace("shop", &annotated));
-        instances.push(Workload::run(cluster, "db", 10, Mesh::None, Offer::Private).await);
+    for (service, host, callers) in [("db", 10, "*"), ("ledger", 11, "us-west")] {
+        for (cluster, priority) in [(&east, 1), (&west, 2)] {
+            let annotations = json!({
+                "isthmus.dev/priority": priority.to_string(),
+                "isthmus.dev/standby-after": "60s",
+                "isthmus.dev/export-to": callers,
+            });
+            let export = service_export(service).replace("shop", &format!("shop, annotations: {annotations}"));
+            cluster.write(&format!("{service}-export.yaml"), &export);
+            instances.push(Workload::run(cluster, service, host, Mesh::None, Offer::Private).await);
+        }
+        answers_from(west.at(port::EGRESS), service, "us-east").await;
     }
     east.sees("db", "us-west", 1).await;
-    answers_from(west.at(port::EGRESS), "db", "us-east").await;
 
+    // An untrusted cluster may call only the export that names it.
     east.ask(["cluster", "set-role", "us-west", "untrusted"]).await;
     let has_no_name = async || call(west.at(port::EGRESS), "db").await.is_err_and(|error| error.starts_with("404"));
     wait_until("the name to go", has_no_name).await;
+    for _ in 0..20 {
+        assert_eq!(call(west.at(port::EGRESS), "ledger").await.expect("an answer")["cluster"], "us-east");
+    }
+
+    // A fenced one waits for its delay, as in a partition.
+    east.ask(["cluster", "fence", "us-west", "--reason", "stolen"]).await;
+    wait_for_problem_text(&west, "fenced").await;
+    let answered = timeout(Duration::from_secs(2), call(west.at(port::EGRESS), "ledger")).await;
+    assert!(!matches!(&answered, Ok(Ok(story)) if story["cluster"] == "us-west"), "{answered:?}");
 }
 
 /// Writes a policy for the instances of `service`.

@@ -152,8 +152,8 @@ impl LocalCatalog {
     }
 
     /// Returns the export of `name` that the registry lacks because `cluster` is draining, untrusted, or no member any
-    /// more. The cluster's own workloads can still call the service by that name. A standby that is cut off from its
-    /// active site gets no export, because it would take writes while that site is healthy.
+    /// more. The cluster's own workloads can still call the service by that name. A standby that has lost the right
+    /// to call any other exporter gets no export, because it would take writes while the active site is healthy.
     #[must_use]
     pub fn withheld_export(
         &self,
@@ -170,7 +170,9 @@ impl LocalCatalog {
             let mut others = registry.exports().get(name).into_iter().flat_map(ExportsByCluster::values);
             others.any(|other| TrafficClaim::rank(other.export.traffic_claim()) < TrafficClaim::rank(Some(own)))
         });
-        let is_cut_off = !registry.is_member(cluster) || registry.is_untrusted(cluster);
+        // Beside other exports, the own one is needed: it has the share or priority that keeps calls away.
+        let is_cut_off = (!registry.is_member(cluster) || registry.is_untrusted(cluster))
+            && registry.service_exports_visible_to(cluster, name).is_none();
         (!is_standby || !is_cut_off).then_some(RegisteredExport { export, since })
     }
 

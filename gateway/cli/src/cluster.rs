@@ -316,7 +316,7 @@ fn advise_on_secrets(change: &MembershipChange, changed: &MembershipChanged) {
     }
     if is_distrusted && !is_fence {
         notify(format_args!(
-            "isthmus: connections that other clusters have opened to {cluster} go on; a fence ends them"
+            "isthmus: connections that other clusters have opened to {cluster} can go on; a fence ends them"
         ));
     }
     for id in open_tokens {
