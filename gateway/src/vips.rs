@@ -9,6 +9,8 @@
 //! All these listeners share the connection limit of one listener, so that it does not grow with the number of
 //! services.
 
+mod withdrawal;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Bound;
@@ -26,11 +28,11 @@ use isthmus_proxy::listeners::{BoundListener, ListenerRole};
 use isthmus_proxy::metrics::Direction;
 use isthmus_proxy::net::accept::RedirectedPort;
 use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
-use isthmus_settings::limits::DRAIN_TIMEOUT_DEFAULT;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use withdrawal::Withdrawals;
 
 /// The most listeners. Each takes a file descriptor. Clients reach further services through the forward proxy.
 const LISTENERS_MAX: usize = 8_192;
@@ -97,6 +99,7 @@ pub struct VipListeners {
     has_replaced: bool,
     /// The open listeners, each with its target and cancellation token.
     open: BTreeMap<SocketAddr, (VipTarget, CancellationToken)>,
+    withdrawals: Withdrawals,
     /// The last address that was retried. The next round starts after it, so that every address gets its turn.
     retried: Option<SocketAddr>,
     tasks: TaskTracker,
@@ -185,16 +188,6 @@ fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, VipT
         .map(|(vip, port, extent)| (SocketAddr::new(vip, port), (service.name.clone(), port, extent)))
 }
 
-/// Returns [`DRAIN_TIMEOUT_DEFAULT`] after an address was withdrawn, which is when its remaining connections are
-/// closed. Never returns during shutdown, because the gateway's own drain time applies then.
-async fn wait_for_drain_timeout(withdrawn: CancellationToken, shutdown: CancellationToken) {
-    withdrawn.cancelled().await;
-    tokio::time::sleep(DRAIN_TIMEOUT_DEFAULT).await;
-    if shutdown.is_cancelled() {
-        std::future::pending::<()>().await;
-    }
-}
-
 impl VipListeners {
     /// Creates the set of listeners for `plane`, with none open yet.
     #[must_use]
@@ -214,6 +207,7 @@ impl VipListeners {
             limit: None,
             has_replaced: false,
             open: BTreeMap::new(),
+            withdrawals: Withdrawals::default(),
             retried: None,
             tasks: TaskTracker::new(),
         }
@@ -251,7 +245,10 @@ impl VipListeners {
             }
             tokio::select! {
                 () = shutdown.cancelled() => break,
-                _ = retries.tick() => self.retry_unbound(&shutdown),
+                _ = retries.tick() => {
+                    self.retry_unbound(&shutdown);
+                    self.withdrawals.prune();
+                }
                 may_change = self.places.wait_for_change(&mut view) => if !may_change { break },
             }
         }
@@ -322,6 +319,7 @@ impl VipListeners {
                 return None;
             }
             stop.cancel();
+            self.withdrawals.record_withdrawal(address);
             if let VipBinding::Redirected(port) = &self.places {
                 port.close(address);
             }
@@ -344,7 +342,7 @@ impl VipListeners {
         };
         let stop = shutdown.child_token();
         let serving = listener.serve(stop.clone());
-        let withdrawn = wait_for_drain_timeout(stop.clone(), shutdown.clone());
+        let withdrawn = self.withdrawals.record_listener(address, (name.clone(), port, extent));
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
