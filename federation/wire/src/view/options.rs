@@ -173,7 +173,7 @@ mod tests {
                 fails_over: true,
                 tunnels: Some(Arc::new(tunnels)),
                 concurrency_limit: ConcurrencyLimit::Off,
-                ..LocalOptions::default()
+                has_broken_export_to: true,
             },
             has_session_affinity: true,
             preference: Preference::Node,
