@@ -4,8 +4,7 @@
 //!
 //! - a catalog that does not follow its source, because the rule that allows the call may be missing from it;
 //! - a policy or an `export-to` that is broken, and so denies more than its author wrote;
-//! - the rules of an instance that has left its service: it loses the policies that select it by that service, and keeps
-//!   those of its namespace;
+//! - an instance that leaves one of its services, and so loses the export and the `ALLOW` policies of that service;
 //! - an external authorizer, which is not asked again.
 
 use std::net::IpAddr;
@@ -61,22 +60,21 @@ impl<'a> EstablishedCall<'a> {
     /// Returns the reason for which `view` certainly forbids the call, if it does.
     #[must_use]
     pub fn revocation(&self, view: &View) -> Option<Revocation> {
-        if !view.has_current_rules || self.has_left_its_services(view) {
+        if !view.has_current_rules {
             return None;
         }
         let by_membership = self.membership_denial(view).map(Revocation::Membership);
         by_membership.or_else(|| self.policy_denial(view).map(Revocation::Policy))
     }
 
-    fn has_left_its_services(&self, view: &View) -> bool {
+    /// Whether the called instance is no longer in `service`.
+    fn has_left(&self, view: &View, service: &ServiceName) -> bool {
         let PolicyTarget::Workload(_, address) = self.target else { return false };
-        let has_instance =
-            |name: &ServiceName| view.services.get(name).is_some_and(|found| !found.endpoints_at(address).is_empty());
-        !self.access.services.is_empty() && !self.access.services.iter().any(has_instance)
+        view.services.get(service).is_none_or(|found| found.endpoints_at(address).is_empty())
     }
 
     fn membership_denial(&self, view: &View) -> Option<MembershipDenial> {
-        let name = self.access.services.first()?;
+        let name = self.access.services.first().filter(|name| !self.has_left(view, name))?;
         let denial = may_call(view, self.peer?, name).err()?;
         let is_in_doubt = matches!(denial, MembershipDenial::NotExported(_))
             && view.services.get(name)?.options.local.has_broken_export_to;
@@ -88,8 +86,9 @@ impl<'a> EstablishedCall<'a> {
         let applied = view.access_rules_for(self.target, self.access.port);
         let enforced = applied.filter(|policy| policy.access_rules.action.logs_since().is_none());
         let (broken, mut sound): (Vec<_>, Vec<_>) = enforced.partition(is_broken);
-        if !broken.is_empty() {
-            // A broken policy may be the one that is meant to allow the call, but none could override a `DENY`.
+        let has_left_a_service = self.access.services.iter().any(|name| self.has_left(view, name));
+        if has_left_a_service || !broken.is_empty() {
+            // A lost or broken policy may be the one that is meant to allow the call, but none could override a `DENY`.
             sound.retain(|policy| policy.access_rules.action == AuthzAction::Deny);
         }
         evaluate_policies(sound, &self.access).err()

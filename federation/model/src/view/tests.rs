@@ -2,6 +2,7 @@
 
 mod incremental;
 mod instances;
+mod open_calls;
 mod residency;
 mod saved_catalogs;
 mod servers;
