@@ -239,6 +239,8 @@ impl Federation {
             let config = serving.identity().server_config(ClientAuth::Required, &[b"h2"]);
             let acceptor = tokio_rustls::TlsAcceptor::from(config);
             while let Ok((stream, peer)) = listener.accept().await {
+                // As in a real gateway. Otherwise a frame waits for a delayed ACK, which follows no paused clock.
+                stream.set_nodelay(true).expect("set");
                 let acceptor = acceptor.clone();
                 let plane = serving.clone();
                 let shutdown = shutdown.clone();
