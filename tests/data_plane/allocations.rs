@@ -66,5 +66,5 @@ fn request_through_two_sidecars_stays_within_its_allocation_budget() {
     let called = runtime.block_on(federation.workload("us-east", app, app));
     let caller = runtime.block_on(federation.outbound("us-east", reviews(vec![called.endpoint.clone()], vec![])));
     let count = allocations(&runtime, caller.address);
-    assert!(count <= 62, "{count}");
+    assert!(count <= 60, "{count}");
 }

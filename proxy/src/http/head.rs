@@ -4,6 +4,7 @@
 //! are errors here. The authority is forwarded as the client wrote it; its canonical form is only used to look up a
 //! service.
 
+use std::borrow::Cow;
 use std::net::Ipv6Addr;
 
 use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
@@ -70,10 +71,16 @@ impl Authority {
     /// # Errors
     /// [`BadRequest::UserInfo`], [`BadRequest::Malformed`], or [`BadRequest::NoPort`] where there is no default.
     pub fn parse(text: &str, default_port: Option<u16>) -> Result<Self, BadRequest> {
-        let (host, port) = split(text)?;
-        let port = port.or(default_port).ok_or(BadRequest::NoPort)?;
-        Ok(Self { host: canonical_host(host).ok_or(BadRequest::Malformed)?, port })
+        let (host, port) = host_and_port(text, default_port)?;
+        Ok(Self { host: host.into_owned(), port })
     }
+}
+
+/// Returns the parts of an [`Authority`]. A name that is canonical already is not copied.
+pub(crate) fn host_and_port(text: &str, default_port: Option<u16>) -> Result<(Cow<'_, str>, u16), BadRequest> {
+    let (host, port) = split(text)?;
+    let port = port.or(default_port).ok_or(BadRequest::NoPort)?;
+    Ok((canonical_host(host).ok_or(BadRequest::Malformed)?, port))
 }
 
 /// The host of an authority, and its port if it has one.
@@ -90,11 +97,13 @@ fn split(text: &str) -> Result<(&str, Option<u16>), BadRequest> {
 }
 
 /// The canonical host: a name in lower case, or an IPv6 address as in RFC 5952, with its brackets.
-fn canonical_host(host: &str) -> Option<String> {
-    match ipv6(host) {
-        Some(address) => Some(format!("[{}]", address?)),
-        None => is_name(host).then(|| host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()),
+fn canonical_host(host: &str) -> Option<Cow<'_, str>> {
+    if let Some(address) = ipv6(host) {
+        return Some(format!("[{}]", address?).into());
     }
+    let name = is_name(host).then(|| host.strip_suffix('.').unwrap_or(host))?;
+    let has_upper_case = name.bytes().any(|byte| byte.is_ascii_uppercase());
+    Some(if has_upper_case { name.to_ascii_lowercase().into() } else { name.into() })
 }
 
 /// The address, if `host` is in brackets; `Some(None)` if it is invalid.

@@ -32,20 +32,24 @@ use isthmus_model::view::{PolicyTarget, Service, View};
 pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
 pub(super) use open_call::{AccessChanges, OpenCall};
+use smallvec::{SmallVec, smallvec};
 pub(super) use tokens::check_tokens;
 
 use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, PeerSession, Workload};
 use crate::http::RequestBody;
 use crate::http::fields::DeliveryStatus;
-use crate::http::head::{Authority, HTTP_PORT};
+use crate::http::head::{HTTP_PORT, host_and_port};
 use crate::upstream::application::PoolSettings;
 use crate::upstream::istio::IstioServer;
+
+/// The addresses of an application. A sidecar has only one.
+type ApplicationAddresses = SmallVec<[SocketAddr; 1]>;
 
 /// The endpoints for an authorized call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LocalEndpoints {
     /// The application's addresses, best first. Never empty.
-    pub(super) addresses: Vec<SocketAddr>,
+    pub(super) addresses: ApplicationAddresses,
     pub(super) protocol: AppProtocol,
     /// The TLS settings, if the application speaks TLS, as an application without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
@@ -112,9 +116,9 @@ pub(super) fn of_session(
     exchange: &Exchange,
 ) -> Result<LocalEndpoints, Error> {
     let called = exchange.request.uri().authority().map(http::uri::Authority::as_str).unwrap_or_default();
-    let called = Authority::parse(called, if exchange.is_connect { None } else { Some(HTTP_PORT) })?;
-    if called.host != session.host {
-        let reason = format!("this session is for {}: {} is elsewhere", session.service, called.host);
+    let (host, port) = host_and_port(called, if exchange.is_connect { None } else { Some(HTTP_PORT) })?;
+    if host != session.host {
+        let reason = format!("this session is for {}: {host} is elsewhere", session.service);
         return Err(Error::new(StatusCode::MISDIRECTED_REQUEST, reason));
     }
     if !session.is_trusted() {
@@ -134,7 +138,7 @@ pub(super) fn of_session(
     let judged = JudgedRequest { exchange, scheme: Scheme::Http };
     // A tunnel's content is authorized as opaque bytes.
     let http = (!exchange.is_connect).then_some(&judged as &dyn HttpRequest);
-    let call = AuthzCall { peer, caller, service, selection, port: called.port, http, own, random };
+    let call = AuthzCall { peer, caller, service, selection, port, http, own, random };
     let mut endpoints = match (call.authorize(&view, site), site) {
         (Err(error), InboundTarget::Workload(workload)) if !is_at(&view, service, workload.address) => {
             match connection.listener.drain.last_view(service) {
@@ -156,7 +160,7 @@ pub(super) fn of_session(
     }
     opaque::check_connect(connection, std::slice::from_ref(service), &endpoints, exchange)?;
     if exchange.is_connect {
-        opaque::check_bytes(connection, (service, called.port), &endpoints, exchange.is_tls)?;
+        opaque::check_bytes(connection, (service, port), &endpoints, exchange.is_tls)?;
         only_requests(&endpoints.permitted)?;
         plane.metrics().count_dry_run(&endpoints.permitted);
     }
@@ -216,7 +220,7 @@ impl AuthzCall<'_> {
             InboundTarget::Workload(workload) => {
                 let found = may_call_at(view, peer, service, port, workload.address)?;
                 let permitted = call.evaluate_policies(view, call.own, workload.address, found.port())?;
-                (vec![SocketAddr::new(workload.application, found.port())], permitted)
+                (smallvec![SocketAddr::new(workload.application, found.port())], permitted)
             }
             InboundTarget::Gateway => call.permitted_instances(view)?,
         };
@@ -269,7 +273,7 @@ impl AuthzCall<'_> {
 
     /// Returns the instances without a sidecar that the caller may use. Policies may apply to only some of them: if one
     /// normalizes the path, all instances get the normalized path.
-    fn permitted_instances(&self, view: &View) -> Result<(Vec<SocketAddr>, Permitted), Error> {
+    fn permitted_instances(&self, view: &View) -> Result<(ApplicationAddresses, Permitted), Error> {
         let Self { peer, service, port, random, .. } = *self;
         let found = may_call(view, peer, service)?;
         // Widen the selection, because the gateway may have terminated the session when the selected sidecar was not
@@ -279,7 +283,7 @@ impl AuthzCall<'_> {
         // Filter by per-port health, which the caller does not know. A quick refusal lets the caller try another
         // cluster.
         let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.is_healthy_on(port));
-        let mut addresses = Vec::new();
+        let mut addresses = ApplicationAddresses::new();
         let mut permitted = None::<Permitted>;
         let mut denied = None;
         for endpoint in bare {
