@@ -13,9 +13,10 @@ use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Takes each member's latest certificate from a gateway, if this root has signed it, it is valid, and
-the record in DIR has no newer one. Shows them, and asks: the holders of these keys can renew without
-a person from then on. Run it once for each root, and again after you have signed without DIR. Never
-run it from a timer: gateways under an attacker's control could offer the key of a former member.
+the record in DIR has no newer one. Shows them, and asks: the holders of these keys can renew
+without a person from then on. Run it once for each root, and again after you have signed without
+DIR. Never run it from a timer: gateways under an attacker's control could offer the key of a
+former member.
 
 Examples:
   isthmus --context us-east csr adopt --root-dir root";

@@ -15,9 +15,10 @@ use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Signs only a member's request that is signed by its newest key on the record in DIR, which
-`isthmus csr adopt` starts. Joins and all other requests are listed, and wait for `isthmus csr sign`;
-they do not make the command fail. It is safe to repeat after any failure. Needs the Unix socket
-of a gateway in a cluster that administers the federation. See docs/how-to/unattended-renewals.md.
+`isthmus csr adopt` starts. Joins and all other requests are listed, and wait for
+`isthmus csr sign`; they do not make the command fail. It is safe to repeat after any failure.
+Needs the Unix socket of a gateway in a cluster that administers the federation. See
+docs/how-to/unattended-renewals.md.
 
 Examples:
   isthmus --context us-east csr renew --root-dir root

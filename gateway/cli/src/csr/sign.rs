@@ -20,8 +20,8 @@ pub(super) const EXAMPLES: &str = "\
 Shows whose keys it is about to certify, and asks. Compare them with `isthmus csr list` at a
 gateway that you trust: whoever could change the file on its way can put other keys in it.
 Requests for another federation or another root, and requests that are not made with their
-own keys, are refused; then nothing is signed. If the directory has a record for `isthmus csr renew`,
-the new keys are entered there.
+own keys, are refused; then nothing is signed. If the directory has a record for
+`isthmus csr renew`, the new keys are entered there.
 
 Examples:
   isthmus csr sign --root-dir root --requests requests.json --out signed.json

@@ -23,8 +23,8 @@ must not run. Every other gateway that is left comes back with `isthmus registry
 out, it tells what it would do. docs/reference/recovery.md has all steps.
 For a gateway that runs, use `isthmus registry takeover`.
 
-With --root sealed, or --root-cert and --root-key, it also replaces a root that has expired, at a keeper or
-a voter. docs/how-to/expired-root.md has those steps.
+With --root sealed, or --root-cert and --root-key, it also replaces a root that has expired, at a
+keeper or a voter. docs/how-to/expired-root.md has those steps.
 
 Examples:
   isthmus registry recover --config gateway.yaml
