@@ -34,6 +34,9 @@ pub const SHARED_HEADER_LIST_BYTES_MAX: u32 = 160 * 1024;
 /// Concurrent requests on one HTTP/2 connection. Applications keep hundreds of streams open, one for each subscription.
 /// nginx allows 128 (`http2_max_concurrent_streams`).
 pub const STREAMS_MAX: u32 = 2_000;
+/// The same for a client within the cluster: half of a service's default limit of connections. A gRPC channel has one
+/// connection, and at this limit it queues all further calls, whereas a data plane opens another session.
+pub const SINGLE_CLIENT_STREAMS_MAX: u32 = 8_192;
 /// Streams that a client may reset before they are accepted (rapid reset): beyond it, GOAWAY. Envoy allows 250, and
 /// a browser that leaves a page cancels all its requests at once.
 pub const RESETS_PENDING_MAX: usize = 256;

@@ -164,6 +164,8 @@ async fn send_with_retries(
             Ok(response) => {
                 let responding = RespondingAttempt::new(pick, &response, outgoing, &attempts);
                 if !outgoing.is_retried(&response) || !attempts.record_retriable_response(&responding.pick) {
+                    let permit =
+                        traffic.permits().for_response(permit, &response, &service.traffic_policy(port).limits);
                     return Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)));
                 }
                 outgoing.note_failure(response.status().as_u16(), "");

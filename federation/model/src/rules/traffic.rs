@@ -297,12 +297,23 @@ impl Default for OutlierDetection {
 pub struct CircuitBreaker {
     /// Maximum number of requests in flight.
     pub requests: usize,
-    /// Maximum number of TCP connections.
+    /// Maximum number of TCP connections, and of established streams unless the limit of requests is stated.
     pub connections: usize,
     /// Maximum number of requests and connections that wait for a session.
     pub pending: usize,
     /// Maximum number of retries in flight.
     pub retries: usize,
+    /// Whether a rule states the limit of requests. Earlier versions send only the number.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_requests_stated: bool,
+}
+
+impl CircuitBreaker {
+    /// Whether an established stream goes on counting as a request, as it does in Istio. That holds for a stated limit.
+    #[must_use]
+    pub fn counts_streams_as_requests(&self) -> bool {
+        self.is_requests_stated || self.requests != Self::default().requests
+    }
 }
 
 impl Default for CircuitBreaker {
@@ -310,7 +321,7 @@ impl Default for CircuitBreaker {
     /// connection limit is higher: connections idle in the pools of clients, and a gateway serves many clients, so it
     /// allows four clients their per-client maximum.
     fn default() -> Self {
-        Self { requests: 4_096, connections: 16_384, pending: 4_096, retries: 512 }
+        Self { requests: 4_096, connections: 16_384, pending: 4_096, retries: 512, is_requests_stated: false }
     }
 }
 

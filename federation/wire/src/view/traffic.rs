@@ -44,6 +44,7 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
             connections: limits.connections as u64,
             pending: limits.pending as u64,
             retries: limits.retries as u64,
+            is_requests_stated: limits.is_requests_stated,
         }),
         retries: non_default(&policy.retries).map(|retries| control::Retries {
             per_request_permille: retries.per_request_permille,
@@ -153,6 +154,7 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         connections: count(limits.connections),
         pending: count(limits.pending),
         retries: count(limits.retries),
+        is_requests_stated: limits.is_requests_stated,
     });
     let retries = record.retries.as_ref().map(|retries| RetryBudget {
         per_request_permille: retries.per_request_permille,

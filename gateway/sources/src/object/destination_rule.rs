@@ -251,6 +251,7 @@ fn apply_pool_limits(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreak
     // Over HTTP/1, each request needs its own connection; pending requests come on top.
     let by_connections = connections.map(|connections| connections + pending.unwrap_or(PENDING_DEFAULT));
     let requests = count(http.http2_max_requests).into_iter().chain(by_connections).min();
+    limits.is_requests_stated = requests.is_some();
     limits.requests =
         requests.map_or(limits.requests, |requests| requests.min(usize::try_from(COUNT_MAX).unwrap_or(usize::MAX)));
 }

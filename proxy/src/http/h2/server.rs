@@ -26,7 +26,7 @@ use crate::http::server::{
     Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, IdleDeadline, PING_EVERY,
     PeerKind, RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
     SHARED_FRAME_MAX, SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX,
-    SHARED_SEND_BUFFER, SHARED_WINDOW, SMALL_FRAMES_BUDGET, STREAMS_MAX,
+    SHARED_SEND_BUFFER, SHARED_WINDOW, SINGLE_CLIENT_STREAMS_MAX, SMALL_FRAMES_BUDGET, STREAMS_MAX,
 };
 use crate::http::upgrade::UpgradeSender;
 use crate::http::{Interims, RequestBody, date};
@@ -83,7 +83,7 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
     let mut builder = Builder::new();
     builder
         .enable_connect_protocol()
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(if carries == PeerKind::SingleClient { SINGLE_CLIENT_STREAMS_MAX } else { STREAMS_MAX })
         .max_header_list_size(choose(SHARED_HEADER_LIST_BYTES_MAX, HEADER_LIST_BYTES_MAX))
         .max_concurrent_reset_streams(RESETS_REMEMBERED_MAX)
         .reset_stream_duration(RESETS_REMEMBERED_FOR)

@@ -2,6 +2,9 @@
 //!
 //! Excess requests are refused at once, with the reason. That does not count against the upstreams.
 //!
+//! A WebSocket or a stream of events may idle for days, like a TCP connection. Once its response has begun, it counts
+//! as one, so that subscribers leave room for ordinary requests.
+//!
 //! The retry budget is a token bucket per service. Each request adds a fraction of a retry, by default a fifth, and a
 //! few are added per second, which bounds the additional load on a failing service. An undelivered request goes to
 //! another upstream for free. Repeating it at an upstream that refused it costs a retry, and must leave half of the
@@ -12,13 +15,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use http::Response;
+use http::header::CONTENT_TYPE;
 use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget};
 use isthmus_settings::limits::ClientLimits;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
+use crate::http::upgrade::is_accepted;
 use crate::metrics::FailureReason;
 use crate::net::limits::{self as listener, ConnectionLimit, ConnectionPermit};
+
+/// The beginnings of the content types of streams: server-sent events, JSON lines, the streams of the Connect protocol,
+/// and gRPC with gRPC-Web. A unary gRPC response looks the same, but ends right after its head.
+const STREAM_CONTENT_TYPES: [&str; 4] =
+    ["text/event-stream", "application/x-ndjson", "application/connect+", "application/grpc"];
 
 /// One unit of a limit, released on drop.
 #[derive(Debug)]
@@ -35,7 +46,7 @@ impl Drop for BreakerPermit {
 pub enum ResourceKind {
     /// Concurrent requests.
     Requests,
-    /// TCP connections.
+    /// TCP connections and established streams.
     Connections,
     /// Requests and connections that wait for a session.
     Pending,
@@ -128,6 +139,30 @@ impl Permits {
             Err(_) => Err(BreakerOverflow { kind, limit }),
         }
     }
+
+    /// Returns the permit to hold until `response` ends: a connection's for a stream, and otherwise that of its
+    /// `request`. At the limit of connections, a stream remains a request, because the application has accepted it.
+    pub(crate) fn for_response<B>(
+        &self,
+        request: BreakerPermit,
+        response: &Response<B>,
+        limits: &CircuitBreaker,
+    ) -> BreakerPermit {
+        if limits.counts_streams_as_requests() || !is_stream(response) {
+            return request;
+        }
+        self.try_acquire(ResourceKind::Connections, limits).unwrap_or(request)
+    }
+}
+
+/// Whether `response` switches the protocol, or begins a stream of messages.
+fn is_stream<B>(response: &Response<B>) -> bool {
+    let Some(content_type) = response.headers().get(CONTENT_TYPE).filter(|_| response.status().is_success()) else {
+        return is_accepted(response);
+    };
+    STREAM_CONTENT_TYPES.iter().any(|prefix| {
+        content_type.as_bytes().get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+    })
 }
 
 /// The retry budget of one service. Its policy is passed with each call, as it may change.
@@ -189,7 +224,7 @@ mod tests {
     #[test]
     fn permits_are_counted_per_resource_kind_and_released_on_drop() {
         let permits = Permits::default();
-        let limits = CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 };
+        let limits = CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1, is_requests_stated: true };
         let request = permits.try_acquire(ResourceKind::Requests, &limits).expect("free");
         let full = permits.try_acquire(ResourceKind::Requests, &limits).expect_err("taken");
         assert_eq!(full.to_string(), "1 requests to this service are under way from here already");
@@ -200,6 +235,38 @@ mod tests {
         assert!(permits.are_taken());
         drop(request);
         assert!(permits.try_acquire(ResourceKind::Requests, &limits).is_ok() && !permits.are_taken());
+    }
+
+    /// Whether a request still counts as one after a response with this status and content type has begun.
+    fn remains_request(status: u16, content_type: &str, limits: &CircuitBreaker) -> bool {
+        let permits = Permits::default();
+        let request = permits.try_acquire(ResourceKind::Requests, limits).expect("free");
+        let response = Response::builder().status(status).header(CONTENT_TYPE, content_type).body(()).expect("valid");
+        let _held = permits.for_response(request, &response, limits);
+
+        let requests = permits.requests.load(Ordering::Acquire);
+        assert_eq!(requests + permits.connections.load(Ordering::Acquire), 1);
+        requests == 1
+    }
+
+    #[test]
+    fn established_streams_count_as_connections_and_other_responses_as_requests() {
+        let limits = CircuitBreaker::default();
+        for content_type in ["Text/Event-Stream; charset=utf-8", "application/grpc", "application/grpc-web+proto"] {
+            assert!(!remains_request(200, content_type, &limits), "{content_type}");
+            assert!(remains_request(503, content_type, &limits), "{content_type}");
+        }
+        assert!(!remains_request(101, "", &limits));
+        assert!(remains_request(200, "application/octet-stream", &limits));
+        assert!(remains_request(200, "", &limits));
+    }
+
+    #[test]
+    fn stream_remains_a_request_under_a_stated_limit_or_without_room_for_a_connection() {
+        let usual = CircuitBreaker::default;
+        assert!(remains_request(101, "", &CircuitBreaker { is_requests_stated: true, ..usual() }));
+        assert!(remains_request(101, "", &CircuitBreaker { requests: 100, ..usual() }), "from an earlier gateway");
+        assert!(remains_request(101, "", &CircuitBreaker { connections: 0, ..usual() }));
     }
 
     #[test]

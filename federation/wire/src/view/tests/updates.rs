@@ -19,11 +19,15 @@ fn a_traffic_policy_is_sent_only_when_it_is_not_the_default() {
     let full = two_services(Reach::Up);
     let (from, update) = difference(&start(), &full, &asking(&[1, 2]));
     assert!(update.expect("news").services.iter().all(|service| service.traffic.is_none()));
-    let full = with_traffic(full, 1, |traffic| traffic.limits.requests = 1);
+    let full = with_traffic(full, 1, |traffic| {
+        traffic.limits.requests = 1;
+        traffic.limits.is_requests_stated = true;
+    });
     let (to, update) = difference(&from, &full, &asking(&[1, 2]));
     let update = update.expect("news");
     let sent: Vec<_> = update.services.iter().map(|service| (&*service.name, service.traffic.as_ref())).collect();
-    let limits = control::Limits { requests: 1, connections: 16_384, pending: 4_096, retries: 512 };
+    let limits =
+        control::Limits { requests: 1, connections: 16_384, pending: 4_096, retries: 512, is_requests_stated: true };
     let traffic = control::TrafficPolicy { limits: Some(limits), ..control::TrafficPolicy::default() };
     assert_eq!(sent, [("shop/s1", Some(&traffic))]);
     let applied = apply(&from, update).expect("own message");

@@ -26,6 +26,18 @@ fn connection_pool_and_outlier_detection_are_converted() {
 }
 
 #[test]
+fn streams_count_as_requests_only_under_a_stated_limit() {
+    for (pool, is_stated) in [
+        (json!({"http": {"http2MaxRequests": CircuitBreaker::default().requests}}), true),
+        (json!({"tcp": {"maxConnections": 10}}), true),
+        (json!({"http": {"http2MaxRequests": 0, "maxRetries": 3}}), false),
+    ] {
+        let (record, _) = read(json!({"host": "a", "trafficPolicy": {"connectionPool": pool}})).expect("valid");
+        assert_eq!(record.traffic.limits.counts_streams_as_requests(), is_stated, "{pool}");
+    }
+}
+
+#[test]
 fn subset_inherits_the_service_policy_unless_it_overrides_it() {
     let limit =
         |requests: u32| json!({"connectionPool": {"http": {"http2MaxRequests": requests, "maxRetries": requests}}});
