@@ -14,5 +14,6 @@ pub(crate) mod server;
 pub(crate) mod signals;
 mod transport;
 mod tunnel;
+mod wear;
 
 pub use body::Http2BodyReader;

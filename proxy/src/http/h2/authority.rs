@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use httlib_huffman::{DecoderSpeed, decode};
 
-use super::frames::{FilteredStream, Frame, FrameFilter, PREFACE_LEN};
+use super::frames::{FilteredStream, Frame, FrameFilter, FrameHeader, PREFACE_LEN};
 use crate::http::server::FRAME_MAX;
 use crate::net::socket::BoxedStream;
 
@@ -33,14 +33,14 @@ struct AuthorityRepair {
 }
 
 impl FrameFilter for AuthorityRepair {
-    fn intercepts(&self, kind: u8, len: usize) -> bool {
+    fn intercepts(&self, FrameHeader { kind, len, .. }: FrameHeader) -> bool {
         kind == HEADERS && len <= FRAME_MAX as usize && self.is_needed != Some(false)
     }
 
-    fn rewrite_frame(&mut self, frame: Frame) -> Frame {
+    fn rewrite_frame(&mut self, frame: Frame) -> Option<Frame> {
         let repaired = without_scheme(&frame.payload).filter(|_| frame.flags & PADDED_OR_PRIORITY == 0);
         self.is_needed.get_or_insert(repaired.is_some());
-        Frame { payload: repaired.unwrap_or(frame.payload), ..frame }
+        Some(Frame { payload: repaired.unwrap_or(frame.payload), ..frame })
     }
 }
 

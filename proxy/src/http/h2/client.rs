@@ -17,6 +17,7 @@ use super::flow::SessionFlow;
 use super::ping::Pinger;
 use super::transport::{Http2Transport, PeerLiveness};
 use super::tunnel::Http2Tunnel;
+use super::wear::{self, WornSignal};
 use crate::http::body::{BodyError, IncomingBody};
 use crate::http::interim::Hold;
 use crate::http::server::{
@@ -97,7 +98,11 @@ pub(crate) enum ServerKind {
 
 /// Sends requests. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Sender(SendRequest<Bytes>, Option<Arc<SessionFlow>>);
+pub(crate) struct Sender {
+    requests: SendRequest<Bytes>,
+    flow: Option<Arc<SessionFlow>>,
+    worn: WornSignal,
+}
 
 impl Sender {
     /// Opens a connection. `configure` applies the settings that differ between callers.
@@ -106,6 +111,7 @@ impl Sender {
         server: ServerKind,
         configure: impl FnOnce(&mut Builder),
     ) -> Result<(Self, Http2ClientConnection), h2::Error> {
+        let (io, worn) = wear::watch_client(io);
         let (io, liveness) = Http2Transport::new(io, !matches!(server, ServerKind::Application));
         let flow = if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None };
         let mut builder = Builder::new();
@@ -120,18 +126,19 @@ impl Sender {
             .max_local_error_reset_streams(Some(SHARED_RESETS_PROVOKED_MAX))
             .max_send_buffer_size(SHARED_SEND_BUFFER);
         configure(&mut builder);
-        let (sender, connection) = builder.handshake(io).await?;
-        Ok((Self(sender, flow.clone()), Http2ClientConnection { connection, window, liveness, flow }))
+        let (requests, connection) = builder.handshake(io).await?;
+        Ok((Self { requests, flow: flow.clone(), worn }, Http2ClientConnection { connection, window, liveness, flow }))
     }
 
-    /// Whether the connection takes further requests.
+    /// Whether the connection takes further requests. A [worn](wear) one only finishes its streams.
     pub(crate) fn is_open(&mut self) -> bool {
-        matches!(self.0.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
+        !self.worn.initialized()
+            && matches!(self.requests.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
     }
 
     /// The number of concurrent requests that the peer allows, as far as it has announced it.
     pub(crate) fn streams_max(&self) -> usize {
-        self.0.current_max_send_streams()
+        self.requests.current_max_send_streams()
     }
 
     /// Sends a request. Above the peer's stream limit, it is queued.
@@ -146,15 +153,22 @@ impl Sender {
         let hold = Hold::new(&mut parts.headers, body.expects_continue());
         let is_connect = parts.method == Method::CONNECT;
         let interims = body.interims();
-        let sent = self.0.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
+        let sent = self.requests.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
         let (response, stream) = sent.map_err(Http2RequestError::NotSent)?;
         let outgoing = match is_over {
             _ if is_connect => PendingBody::Tunnel(stream),
             true => PendingBody::Nothing,
-            false => PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, self.1.as_ref()))),
+            false => PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, self.flow.as_ref()))),
         };
-        let is_queued = self.0.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
-        Ok(ClientExchange { response, outgoing, queued: is_queued.then_some(self.0), hold, interims, flow: self.1 })
+        let is_queued = self.requests.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
+        Ok(ClientExchange {
+            response,
+            outgoing,
+            queued: is_queued.then_some(self.requests),
+            hold,
+            interims,
+            flow: self.flow,
+        })
     }
 }
 

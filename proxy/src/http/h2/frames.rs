@@ -1,5 +1,5 @@
-//! Replaces and inserts single frames in the byte stream below `h2`, which has no hooks for that. All other frames pass
-//! through without copying.
+//! Observes, replaces, drops and inserts single frames in the byte stream below `h2`, which has no hooks for that. All
+//! other frames pass through without copying.
 
 use std::io;
 use std::pin::Pin;
@@ -13,11 +13,36 @@ use tokio_util::io::poll_read_buf;
 use crate::net::socket::{BoxedStream, ByteStream};
 
 /// The bytes of a frame's header (RFC 9113 §4.1).
-const HEADER_LEN: usize = 9;
+pub(super) const HEADER_LEN: usize = 9;
 /// The bytes of a client's preface (RFC 9113 §3.4).
 pub(super) const PREFACE_LEN: usize = 24;
 /// The read size in bytes while a frame is being buffered.
 const READ_CHUNK_BYTES: usize = 1024;
+
+/// The header of a frame.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FrameHeader {
+    /// The bytes of the payload.
+    pub(super) len: usize,
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: u32,
+}
+
+impl FrameHeader {
+    /// Reads the header at the start of `bytes`. `None` if it is incomplete.
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<HEADER_LEN>()?;
+        let len = u32::from_be_bytes([0, a, b, c]) as usize;
+        // The first bit is reserved.
+        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+        Some(Self { len, kind, flags, stream })
+    }
+
+    fn frame_len(self) -> usize {
+        HEADER_LEN + self.len
+    }
+}
 
 /// A whole frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,12 +62,17 @@ impl Frame {
 
 /// Rewrites a connection's incoming frames, and inserts outgoing frames.
 pub(super) trait FrameFilter: Send + Unpin {
-    /// Whether a frame of this type and payload length is buffered and passed to
-    /// [`rewrite_frame`](Self::rewrite_frame).
-    fn intercepts(&self, kind: u8, len: usize) -> bool;
+    /// Whether an incoming frame is buffered and passed to [`rewrite_frame`](Self::rewrite_frame).
+    fn intercepts(&self, header: FrameHeader) -> bool;
 
-    /// Returns the frame that `h2` reads instead.
-    fn rewrite_frame(&mut self, frame: Frame) -> Frame;
+    /// Returns the frame that `h2` reads instead, if any.
+    fn rewrite_frame(&mut self, frame: Frame) -> Option<Frame>;
+
+    /// Called once for each incoming frame that is not intercepted.
+    fn on_passed(&mut self, _: FrameHeader) {}
+
+    /// Called with the bytes that `h2` has written.
+    fn on_written(&mut self, _: &[u8]) {}
 
     /// Returns a frame to send, or has the task woken when there is one.
     fn next_to_send(&mut self, _: &mut Context<'_>) -> Option<Frame> {
@@ -68,19 +98,31 @@ impl<F: FrameFilter> FilteredStream<F> {
         Self { stream, filter, passthrough_len: preface, read_buffer: BytesMut::new(), inserted: Bytes::new() }
     }
 
-    /// Returns the length of the frame at the start of `bytes`, and whether the filter wants it.
-    fn peek_frame(&self, bytes: &[u8]) -> Option<(usize, bool)> {
-        let [a, b, c, kind, ..] = *bytes.first_chunk::<HEADER_LEN>()?;
-        let len = u32::from_be_bytes([0, a, b, c]) as usize;
-        Some((HEADER_LEN + len, self.filter.intercepts(kind, len)))
+    fn pass_frame(&mut self, header: FrameHeader) {
+        self.filter.on_passed(header);
+        self.passthrough_len += header.frame_len();
+    }
+
+    /// Gives the filter the frame at the start of the read buffer, and puts its replacement there.
+    fn filter_frame(&mut self, header: FrameHeader) {
+        let FrameHeader { len, kind, flags, stream } = header;
+        self.read_buffer.advance(HEADER_LEN);
+        let payload = self.read_buffer.split_to(len).freeze();
+        let frame = Frame { kind, flags, stream: stream.to_be_bytes(), payload };
+        let Some(replaced) = self.filter.rewrite_frame(frame) else { return };
+
+        let replaced = replaced.encode();
+        self.passthrough_len = replaced.len();
+        self.read_buffer = BytesMut::from(&[&replaced, &self.read_buffer[..]].concat()[..]);
     }
 
     /// Returns how many leading bytes of `read` can be passed through unchanged.
     fn scan_passthrough(&mut self, read: &[u8]) -> usize {
         while self.passthrough_len < read.len()
-            && let Some((len, false)) = self.peek_frame(&read[self.passthrough_len..])
+            && let Some(header) = FrameHeader::parse(&read[self.passthrough_len..])
+            && !self.filter.intercepts(header)
         {
-            self.passthrough_len += len;
+            self.pass_frame(header);
         }
         let passed = self.passthrough_len.min(read.len());
         self.passthrough_len -= passed;
@@ -90,18 +132,9 @@ impl<F: FrameFilter> FilteredStream<F> {
     /// Reads until the start of the read buffer can be passed to `h2`. Returns `false` at EOF.
     fn poll_buffer_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         while self.passthrough_len == 0 {
-            match self.peek_frame(&self.read_buffer) {
-                Some((len, false)) => self.passthrough_len = len,
-                Some((len, true)) if len <= self.read_buffer.len() => {
-                    let mut whole = self.read_buffer.split_to(len).freeze();
-                    whole.advance(3);
-                    let kind = whole.get_u8();
-                    let flags = whole.get_u8();
-                    let stream = whole.get_u32().to_be_bytes();
-                    let replaced = self.filter.rewrite_frame(Frame { kind, flags, stream, payload: whole }).encode();
-                    self.passthrough_len = replaced.len();
-                    self.read_buffer = BytesMut::from(&[&replaced, &self.read_buffer[..]].concat()[..]);
-                }
+            match FrameHeader::parse(&self.read_buffer) {
+                Some(header) if !self.filter.intercepts(header) => self.pass_frame(header),
+                Some(header) if header.frame_len() <= self.read_buffer.len() => self.filter_frame(header),
                 _ => {
                     self.read_buffer.reserve(READ_CHUNK_BYTES);
                     if ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.read_buffer))? == 0 {
@@ -157,7 +190,9 @@ impl<F: FrameFilter> AsyncWrite for FilteredStream<F> {
 
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_write_inserted(cx))?;
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let count = ready!(Pin::new(&mut self.stream).poll_write(cx, buf))?;
+        self.filter.on_written(&buf[..count]);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_write_vectored(
@@ -166,7 +201,14 @@ impl<F: FrameFilter> AsyncWrite for FilteredStream<F> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_write_inserted(cx))?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let count = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs))?;
+        let mut unreported = count;
+        for buf in bufs {
+            let written = &buf[..unreported.min(buf.len())];
+            self.filter.on_written(written);
+            unreported -= written.len();
+        }
+        Poll::Ready(Ok(count))
     }
 
     /// Frames are inserted here, because `h2` flushes whenever its task runs, and only after whole frames and header
@@ -189,16 +231,16 @@ mod tests {
 
     use super::*;
 
-    /// Doubles the payload of frames of type 1.
+    /// Doubles the payload of frames of type 1, and drops those of type 2.
     struct Doubling;
 
     impl FrameFilter for Doubling {
-        fn intercepts(&self, kind: u8, _: usize) -> bool {
-            kind == 1
+        fn intercepts(&self, header: FrameHeader) -> bool {
+            header.kind != 0
         }
 
-        fn rewrite_frame(&mut self, frame: Frame) -> Frame {
-            Frame { payload: frame.payload.repeat(2).into(), ..frame }
+        fn rewrite_frame(&mut self, frame: Frame) -> Option<Frame> {
+            (frame.kind == 1).then(|| Frame { payload: frame.payload.repeat(2).into(), ..frame })
         }
     }
 
@@ -210,7 +252,8 @@ mod tests {
         ) {
             let frame = |(kind, payload): (u8, Vec<u8>)| Frame { kind, flags: 4, stream: [0, 0, 0, 1], payload: payload.into() };
             let frames: Vec<Frame> = frames.into_iter().map(frame).collect();
-            let changed = frames.iter().cloned().map(|frame| if frame.kind == 1 { Doubling.rewrite_frame(frame) } else { frame });
+            let filter = |frame: Frame| if frame.kind == 0 { Some(frame) } else { Doubling.rewrite_frame(frame) };
+            let changed = frames.iter().cloned().filter_map(filter);
             let bytes = |frames: Vec<Frame>| [1; PREFACE_LEN].into_iter().chain(frames.iter().flat_map(Frame::encode)).collect();
             let expected: Vec<u8> = bytes(changed.collect());
             let sent: Vec<u8> = bytes(frames);

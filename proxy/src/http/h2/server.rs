@@ -13,12 +13,12 @@ use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 use tokio::time::sleep;
 
-use super::authority;
 use super::body::{Http2BodyReader, Http2BodyWriter};
 use super::flow::SessionFlow;
 use super::ping::Pinger;
 use super::transport::Http2Transport;
 use super::tunnel::Http2Tunnel;
+use super::{authority, wear};
 use crate::http::body::IncomingBody;
 use crate::http::idle::watched;
 use crate::http::interim::expects;
@@ -76,6 +76,10 @@ impl ServerStreams {
     }
 }
 
+fn error_resets_max(carries: PeerKind) -> usize {
+    if carries.is_session() { SHARED_RESETS_PROVOKED_MAX } else { RESETS_PROVOKED_MAX }
+}
+
 fn builder(carries: PeerKind, window: u32) -> Builder {
     let is_shared = carries.is_session();
     let choose = |shared, own| if is_shared { shared } else { own };
@@ -88,7 +92,7 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
         .max_concurrent_reset_streams(RESETS_REMEMBERED_MAX)
         .reset_stream_duration(RESETS_REMEMBERED_FOR)
         .max_pending_accept_reset_streams(choose_size(SHARED_RESETS_PENDING_MAX, RESETS_PENDING_MAX))
-        .max_local_error_reset_streams(Some(choose_size(SHARED_RESETS_PROVOKED_MAX, RESETS_PROVOKED_MAX)))
+        .max_local_error_reset_streams(Some(error_resets_max(carries)))
         .initial_window_size(window)
         .initial_connection_window_size(choose(SHARED_WINDOW, CONNECTION_WINDOW))
         .max_frame_size(choose(SHARED_FRAME_MAX, FRAME_MAX))
@@ -101,12 +105,13 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
 }
 
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests
-/// are answered.
+/// are answered. A [worn](wear) connection drains too.
 pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
     let flow = (carries == PeerKind::OtherCluster).then(Arc::default);
     let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), flow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
+    let (io, worn) = wear::watch_server(io, error_resets_max(carries));
     let (io, signs) = Http2Transport::new(io, carries.is_session());
     let mut window = FlowWindow::current();
     let io = if carries == PeerKind::OtherCluster { io.with_lingering_close() } else { io };
@@ -120,7 +125,13 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     };
     let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
     let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
-    let mut drain = OnWake::new(drain);
+    let mut drain = OnWake::new(async move {
+        tokio::select! {
+            biased;
+            () = drain => {}
+            () = worn.wait() => {}
+        }
+    });
     let mut is_draining = false;
     let mut was_idle = false;
     let mut resizing = OnWake::new(window.next_window(true));

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use isthmus_model::service::selection::SidecarId;
 use tokio::sync::mpsc;
 
-use super::frames::{FilteredStream, Frame, FrameFilter, PREFACE_LEN};
+use super::frames::{FilteredStream, Frame, FrameFilter, FrameHeader, PREFACE_LEN};
 use crate::net::socket::BoxedStream;
 
 /// The ALPN protocol of a connection to which an existing session moves.
@@ -99,13 +99,13 @@ impl Signals {
 }
 
 impl FrameFilter for SignalFrames {
-    fn intercepts(&self, kind: u8, len: usize) -> bool {
+    fn intercepts(&self, FrameHeader { kind, len, .. }: FrameHeader) -> bool {
         kind == SIGNAL_FRAME_TYPE && len <= PAYLOAD_MAX
     }
 
-    fn rewrite_frame(&mut self, frame: Frame) -> Frame {
+    fn rewrite_frame(&mut self, frame: Frame) -> Option<Frame> {
         let _ = self.0.outgoing.try_send(frame.payload.clone());
-        frame
+        Some(frame)
     }
 
     fn next_to_send(&mut self, cx: &mut Context<'_>) -> Option<Frame> {
