@@ -18,6 +18,7 @@ pub(crate) use health::unchecked_instances;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::value::map::OrdMap;
+use isthmus_proxy::net::ports::PortsExhausted;
 use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -62,12 +63,15 @@ enum TcpProbeResult {
     /// Nothing listens.
     Refused,
     Silence,
+    /// The gateway had no port for the probe.
+    NotSent,
 }
 
 async fn probe(address: SocketAddr) -> (SocketAddr, TcpProbeResult) {
     let answer = match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => TcpProbeResult::Accepted,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
+        Ok(Err(error)) if PortsExhausted::find_in(&error).is_some() => TcpProbeResult::NotSent,
         Ok(Err(_)) | Err(_) => TcpProbeResult::Silence,
     };
     (address, answer)
@@ -116,6 +120,7 @@ impl Misses {
                 TcpProbeResult::Refused if is_behind_sidecar && !self.accepted.contains(&address) => {}
                 TcpProbeResult::Refused => drop(missed.insert(address, SILENT_MAX)),
                 TcpProbeResult::Silence => drop(missed.insert(address, (before + 1).min(SILENT_MAX))),
+                TcpProbeResult::NotSent => drop(missed.insert(address, before)),
             }
         }
         self.known = missed;
@@ -219,6 +224,16 @@ mod tests {
         }
         assert!(fails(TcpProbeResult::Silence) && fails(TcpProbeResult::Silence) && !fails(TcpProbeResult::Accepted));
         assert!(!fails(TcpProbeResult::Silence), "misses count in a row only");
+    }
+
+    #[test]
+    fn probe_without_a_local_port_changes_nothing() {
+        let address = SocketAddr::from(([10, 0, 0, 1], 80));
+        let mut misses = Misses::default();
+        let addresses = BTreeMap::from([(address, false)]);
+        let mut fails = |answer| !misses.record_round(&addresses, [(address, answer)]).is_empty();
+        assert!((0..2 * SILENT_MAX).all(|_| !fails(TcpProbeResult::NotSent)));
+        assert!(fails(TcpProbeResult::Refused) && fails(TcpProbeResult::NotSent));
     }
 
     #[test]

@@ -19,8 +19,9 @@ use tonic::transport::Endpoint;
 use crate::http::Body;
 use crate::http::replay::Replay;
 use crate::net::grpc;
+use crate::net::ports::PortsExhausted;
 use crate::net::tcp::TcpStream;
-use crate::upstream::application::{ApplicationPool, Reuse};
+use crate::upstream::application::{AppError, ApplicationPool, Reuse};
 
 /// The path prefix on the status port: `/app-health/<container>/<kind>`.
 pub const PATH: &str = "/app-health/";
@@ -53,11 +54,23 @@ pub struct AppHealthChecks {
     pub by_name: BTreeMap<String, AppHealthCheck>,
 }
 
+/// Why a check got no answer.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AppCheckError {
+    /// The check was not sent.
+    #[error(transparent)]
+    NoLocalPort(PortsExhausted),
+    /// The application at this address failed, for this reason.
+    #[error("{0}: {1}")]
+    Failed(SocketAddr, String),
+}
+
 impl AppHealthChecks {
     /// Runs the check at `path` of the status port and returns its status. `None` if there is no such check.
     pub(crate) async fn run(&self, path: &str) -> Option<Result<StatusCode, String>> {
         let health_check = self.by_name.get(path.strip_prefix(PATH)?)?;
-        Some(health_check.run(SocketAddr::new(self.application?, health_check.port)).await)
+        let answer = health_check.run(SocketAddr::new(self.application?, health_check.port)).await;
+        Some(answer.map_err(|error| error.to_string()))
     }
 }
 
@@ -66,18 +79,19 @@ impl AppHealthCheck {
     ///
     /// # Errors
     /// The reason why the application did not answer.
-    pub async fn run(&self, application: SocketAddr) -> Result<StatusCode, String> {
-        let describe = |error: &dyn std::fmt::Display| format!("{application}: {error}");
+    pub async fn run(&self, application: SocketAddr) -> Result<StatusCode, AppCheckError> {
+        let describe = |error: &dyn std::fmt::Display| AppCheckError::Failed(application, error.to_string());
         if let Some(service) = &self.grpc {
             return check_grpc(application, service).await.map_err(|error| describe(&error));
         }
         let Some(path) = &self.path else {
-            let connected = TcpStream::connect(application).await.map_err(|error| describe(&error));
-            return connected.map(|_| StatusCode::OK);
+            return TcpStream::connect(application).await.map(|_| StatusCode::OK).map_err(|error| {
+                PortsExhausted::find_in(&error).map_or_else(|| describe(&error), AppCheckError::NoLocalPort)
+            });
         };
         let mut target = HttpCheckTarget { address: application, path: path.clone() };
         for _ in 0..=REDIRECTS_MAX {
-            let answer = self.get(&target).await.map_err(|error| describe(&error))?;
+            let answer = self.get(&target).await?;
             let location = answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
             match location.filter(|_| answer.status().is_redirection()).and_then(|location| target.follow(location)) {
                 Some(next) => target = next,
@@ -87,23 +101,30 @@ impl AppHealthCheck {
         Err(describe(&format_args!("more than {REDIRECTS_MAX} redirects")))
     }
 
-    async fn get(&self, HttpCheckTarget { address, path }: &HttpCheckTarget) -> Result<Response<Body>, String> {
+    async fn get(&self, HttpCheckTarget { address, path }: &HttpCheckTarget) -> Result<Response<Body>, AppCheckError> {
         let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         get(*address, path, &[("user-agent", "kube-probe/isthmus")].into_iter().chain(own).collect::<Vec<_>>()).await
     }
 }
 
 /// Sends a GET request to the application, on a new connection as the kubelet does.
-pub(crate) async fn get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Result<Response<Body>, String> {
+pub(crate) async fn get(
+    address: SocketAddr,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Result<Response<Body>, AppCheckError> {
     let mut request = headers.iter().fold(Request::get(path), |request, (name, value)| request.header(*name, *value));
     if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         request = request.header(header::HOST, address.to_string());
     }
-    let head = request.body(()).map_err(|error| error.to_string())?;
+    let head = request.body(()).map_err(|error| AppCheckError::Failed(address, error.to_string()))?;
     let request = || head.clone().map(|()| Body::empty());
     let body = Replay::Whole(Bytes::new(), None);
     let answer = ApplicationPool::default().send(address, false, Reuse::default(), &body, &request).await;
-    answer.map_err(|error| error.to_string())
+    answer.map_err(|error| match error {
+        AppError::NoLocalPort(exhausted) => AppCheckError::NoLocalPort(exhausted),
+        error => AppCheckError::Failed(address, error.to_string()),
+    })
 }
 
 /// The target of an HTTP check.
@@ -222,7 +243,7 @@ mod tests {
         };
         assert_eq!(ask(port, "shop").await, Ok(StatusCode::OK));
         assert_eq!(ask(port, "").await, Ok(StatusCode::SERVICE_UNAVAILABLE));
-        assert!(ask(1, "").await.is_err_and(|error| error.contains("127.0.0.1:1")));
+        assert!(ask(1, "").await.is_err_and(|error| error.to_string().contains("127.0.0.1:1")));
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub mod handshake;
 pub mod limits;
 pub(crate) mod movable;
 pub(crate) mod original_source;
+pub mod ports;
 pub mod preface;
 pub mod proxy_protocol;
 pub mod redirect_check;

@@ -21,6 +21,7 @@ mod framing;
 mod hostile;
 mod hostile_rows;
 mod interim;
+mod local_ports;
 mod long_streams;
 mod many_streams;
 mod mesh_routes;

@@ -116,7 +116,7 @@ async fn serve_stream(
                 if report.plugins.len() > PLUGINS_MAX {
                     return Err(Status::invalid_argument(format!("a sidecar has at most {PLUGINS_MAX} plug-ins")));
                 }
-                watched.record_state(std::mem::take(&mut report.plugins), report.redirection_lost);
+                watched.record_state(std::mem::take(&mut report.plugins), report.redirection_lost, report.ports_exhausted);
                 record_report(inputs, &watched.identity, &report)?;
                 let skipped = skip_notices::decode(&report.skipped).map_err(|error| Status::invalid_argument(error.to_string()))?;
                 inputs.live.record_skipped(&current, skipped);

@@ -10,7 +10,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::{CheckKey, HealthCheck};
-use isthmus_proxy::app_health::AppHealthCheck;
+use isthmus_proxy::app_health::{AppCheckError, AppHealthCheck};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -109,7 +109,9 @@ impl HealthChecker {
             let settings = self.settings.borrow_and_update().clone();
             let began = Instant::now();
             let attempts = if std::mem::take(&mut self.is_starting) { settings.unhealthy } else { 1 };
-            let health = Health::record_result(known, &settings, self.passes_within(attempts).await, Instant::now());
+            let was_healthy = known.is_some_and(|known| known.is_healthy);
+            let is_good = self.passes_within(attempts).await.unwrap_or(was_healthy);
+            let health = Health::record_result(known, &settings, is_good, Instant::now());
             if known.replace(health).map(|before| before.is_healthy) != Some(health.is_healthy) {
                 let CheckKey { service, address, .. } = &self.key;
                 if first_round.is_none() || !health.is_healthy {
@@ -131,26 +133,31 @@ impl HealthChecker {
 
     /// Whether one of `attempts` checks passes. A running gateway tolerates single failures, so a starting one must not
     /// fail over for one. No attempt begins after [`CHECK_TIMEOUT`], because the gateway serves nothing meanwhile.
-    async fn passes_within(&self, attempts: u32) -> bool {
+    /// `None` if the gateway has no local port for the check, which says nothing about the instance.
+    async fn passes_within(&self, attempts: u32) -> Option<bool> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let mut failures = 0;
-        while !self.run_check().await {
+        while !self.run_check().await? {
             failures += 1;
             if failures >= attempts || Instant::now() + STARTUP_RETRY_DELAY >= deadline {
-                return false;
+                return Some(false);
             }
             sleep(STARTUP_RETRY_DELAY).await;
         }
-        true
+        Some(true)
     }
 
-    async fn run_check(&self) -> bool {
+    async fn run_check(&self) -> Option<bool> {
         let _turn = self.permits.acquire().await;
         let CheckKey { address, path, .. } = &self.key;
         let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
         let answer = Box::pin(timeout(CHECK_TIMEOUT, probe.run(*address))).await;
-        // 2xx and 3xx pass, as with the kubelet.
-        matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection())
+        match answer {
+            // 2xx and 3xx pass, as with the kubelet.
+            Ok(Ok(status)) => Some(status.is_success() || status.is_redirection()),
+            Ok(Err(AppCheckError::NoLocalPort(_))) => None,
+            Ok(Err(AppCheckError::Failed(..))) | Err(_) => Some(false),
+        }
     }
 }
 

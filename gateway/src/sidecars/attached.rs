@@ -130,6 +130,7 @@ struct SidecarEntry {
     clock_ahead: Option<i64>,
     plugins: Vec<PluginState>,
     redirection_lost: bool,
+    ports_exhausted: bool,
     /// The channel for dry runs, once the sidecar has an `Observe` stream.
     dry_runs: Option<mpsc::Sender<PendingDryRun>>,
     detach: CancellationToken,
@@ -199,6 +200,7 @@ impl SidecarTracker {
             clock_ahead: None,
             plugins: Vec::new(),
             redirection_lost: false,
+            ports_exhausted: false,
             dry_runs: None,
             detach: detach.clone(),
         };
@@ -249,6 +251,12 @@ impl SidecarTracker {
             .filter(|sidecar| sidecar.redirection_lost)
             .map(|sidecar| sidecar.address)
             .collect()
+    }
+
+    /// Returns the addresses of the sidecars that have recently run out of local ports.
+    pub(crate) fn with_exhausted_ports(&self) -> Vec<IpAddr> {
+        let table = self.table.lock();
+        table.by_number.values().filter(|sidecar| sidecar.ports_exhausted).map(|sidecar| sidecar.address).collect()
     }
 
     /// Whether a sidecar has this ticket.
@@ -419,11 +427,12 @@ impl ObservedSidecar {
         }
     }
 
-    /// Records the reported state of the sidecar's plug-ins and redirection.
-    pub(crate) fn record_state(&self, plugins: Vec<PluginState>, redirection_lost: bool) {
+    /// Records the reported state of the sidecar's plug-ins, redirection and local ports.
+    pub(crate) fn record_state(&self, plugins: Vec<PluginState>, redirection_lost: bool, ports_exhausted: bool) {
         if let Some(sidecar) = self.attached.table.lock().by_number.get_mut(&self.number) {
             sidecar.plugins = plugins;
             sidecar.redirection_lost = redirection_lost;
+            sidecar.ports_exhausted = ports_exhausted;
         }
     }
 

@@ -11,6 +11,7 @@ mod issuance;
 mod machines;
 mod membership;
 mod paths;
+mod ports;
 mod replicas;
 mod residency;
 mod routes;
@@ -39,6 +40,7 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
+use isthmus_proxy::net::ports::PortsExhausted;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 pub(crate) use routes::route_object;
@@ -88,6 +90,9 @@ pub(crate) struct GatewaySnapshot {
     sidecars_without_landlock: usize,
     /// The addresses of the sidecars that have lost their traffic redirection rules.
     lost_redirection: Vec<IpAddr>,
+    /// This gateway's recent lack of local ports, and the addresses of the sidecars that report one.
+    exhausted_ports: Option<PortsExhausted>,
+    sidecars_without_ports: Vec<IpAddr>,
     /// The workloads whose sidecars are too old to support evacuations.
     without_evacuation_support: BTreeSet<WorkloadName>,
     replicas: ReplicasReader,
@@ -120,6 +125,8 @@ impl AdminState {
             plugins: self.plugins.borrow().clone(),
             sidecars_without_landlock: self.attached.without_landlock(),
             lost_redirection: self.attached.with_lost_redirection(),
+            exhausted_ports: PortsExhausted::recent(),
+            sidecars_without_ports: self.attached.with_exhausted_ports(),
             without_evacuation_support: self.attached.with_version("0.2.0"),
             replicas: self.replicas.clone(),
         }
@@ -240,6 +247,7 @@ impl GatewaySnapshot {
             .chain(self.expiry_problems())
             .chain(refused)
             .chain(self.machine_problems())
+            .chain(ports::port_problems(self.exhausted_ports, &self.sidecars_without_ports))
             .chain(empty)
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {

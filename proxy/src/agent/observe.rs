@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 
 use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
+use crate::net::ports::PortsExhausted;
 use crate::plugins::PluginState;
 
 /// The default and maximum report interval. The gateway may ask for a shorter one.
@@ -130,10 +131,11 @@ async fn send_reports(
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
                 let comparisons = encode_reports(&comparisons.take_reports());
                 let redirection_lost = metrics.redirection_lost.get() == 1;
+                let ports_exhausted = PortsExhausted::recent().is_some();
                 let skipped = metrics.skip_notices.take().into_iter().map(skip_notices::encode).collect();
                 let overloads = overload::encode(&metrics.overloads.reports());
                 let unknown_key_issuers = metrics.unknown_keys.take().into_iter().collect();
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, skipped, overloads, unknown_key_issuers, ..Report::default() };
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, ports_exhausted, skipped, overloads, unknown_key_issuers, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

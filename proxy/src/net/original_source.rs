@@ -18,6 +18,7 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, timeout};
 
+use super::ports::{is_out_of_ports, report_exhaustion};
 use super::socket::{connect_with_keepalive, new_socket, reset_on_close};
 use super::tcp::TcpStream;
 
@@ -110,8 +111,11 @@ impl OriginalSourceConnector {
         // a minute after it closes.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
         socket.bind((encoded_caller.address, 0).into())?;
-        let Some(stream) = timeout(within, connect_unless_dropped(socket, application)).await?? else {
-            return Ok(None);
+        // By default, Linux itself reuses the ports of a loopback address that are in TIME_WAIT.
+        let stream = match timeout(within, connect_unless_dropped(socket, application)).await? {
+            Ok(Some(stream)) => stream,
+            Err(error) if is_out_of_ports(&error, application) => return Err(report_exhaustion(application)),
+            unconnected => return unconnected,
         };
         if self.test_snat_rule(encoded_caller, application.ip()).await {
             return Ok(Some(stream));

@@ -22,6 +22,7 @@ use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
+use super::ports;
 use super::tcp::{TcpStream, simulated_network};
 
 /// Connects within `within`, without Nagle's delay.
@@ -61,11 +62,14 @@ async fn open(address: SocketAddr, keepalive: Keepalive, segments: Segments) -> 
     if let Some(network) = simulated_network() {
         return network.connect(address).await;
     }
-    let socket = new_socket(address, keepalive)?;
-    if segments == Segments::Small {
-        SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
-    }
-    socket.connect(address).await.map(Into::into)
+    let configured = || {
+        let socket = new_socket(address, keepalive)?;
+        if segments == Segments::Small {
+            SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
+        }
+        Ok(socket)
+    };
+    ports::connect(address, configured).await.map(Into::into)
 }
 
 /// The loopback address of a family.

@@ -11,7 +11,10 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
+
+use super::ports;
 
 thread_local! {
     static NETWORK: RefCell<Option<Arc<dyn VirtualNetwork>>> = const { RefCell::new(None) };
@@ -71,9 +74,10 @@ impl TcpStream {
     /// # Errors
     /// The system's error.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
+        let new_socket = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
         match simulated_network() {
             Some(network) => network.connect(address).await,
-            None => tokio::net::TcpStream::connect(address).await.map(Self::Kernel),
+            None => ports::connect(address, new_socket).await.map(Self::Kernel),
         }
     }
 

@@ -206,6 +206,9 @@ pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: O
         Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_delivered() => {
             Error::no_response(format!("{name} did not answer: {reason}"))
         }
+        Some(AttemptFailure { delivery: Delivery::NoLocalPort, reason, .. }) => {
+            Error::no_local_port(format!("{name}: {reason}"))
+        }
         Some(AttemptFailure { delivery: Delivery::Busy, reason, .. }) => {
             Error::busy(format!("{name} has no capacity: {reason}"))
         }
@@ -334,6 +337,7 @@ pub(super) async fn to_application(
                     }
                     Delivery::Unknown => return Err(Error::no_response(reason)),
                     Delivery::NoCapacity | Delivery::Busy => Error::busy(reason),
+                    Delivery::NoLocalPort => Error::no_local_port(reason),
                     Delivery::NotDelivered | Delivery::TimedOut => Error::unavailable(reason),
                 };
                 if !body.is_intact() {

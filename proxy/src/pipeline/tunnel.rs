@@ -29,6 +29,7 @@ use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
 use crate::net::copy::{CloseConditions, copy};
 use crate::net::limits::ConnectionPermit;
+use crate::net::ports::PortsExhausted;
 use crate::net::preface::Preface;
 use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
 use crate::net::tcp::TcpStream;
@@ -335,7 +336,10 @@ pub(super) async fn connect_to_address(
         let stream = match connection.listener.callers.connect(caller, *address, tcp.keepalive, CONNECT_WITHIN).await {
             Ok(stream) => stream,
             Err(error) => {
-                last = Error::unavailable(format!("cannot connect to {address}: {error}"));
+                last = match PortsExhausted::find_in(&error) {
+                    Some(exhausted) => Error::no_local_port(exhausted),
+                    None => Error::unavailable(format!("cannot connect to {address}: {error}")),
+                };
                 continue;
             }
         };

@@ -76,7 +76,8 @@ impl Scraper {
     async fn fetch(&self, accept: String, scrape_permit: &ScrapePermit) -> Result<ScrapeResult, String> {
         let permit = self.permits.clone().acquire_owned().await.map_err(|error| error.to_string())?;
         scrape_permit.get_or_init(|| permit);
-        let (head, body) = get(self.address, &self.path, &[("accept", &accept)]).await?.into_parts();
+        let answer = get(self.address, &self.path, &[("accept", &accept)]).await;
+        let (head, body) = answer.map_err(|error| error.to_string())?.into_parts();
         if !head.status.is_success() {
             return Err(head.status.to_string());
         }

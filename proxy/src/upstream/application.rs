@@ -32,6 +32,7 @@ use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
 use crate::http::server::DownstreamProtocol as Content;
 use crate::http::{Body, upgrade};
+use crate::net::ports::PortsExhausted;
 use crate::net::socket::{BoxedStream, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::upstream::session::SessionSendError;
@@ -52,6 +53,9 @@ pub enum AppError {
     /// Connecting failed.
     #[error("cannot connect to the application at {0}: {1}; check that it runs and listens there")]
     Connect(SocketAddr, io::Error),
+    /// This proxy has no port for a connection.
+    #[error(transparent)]
+    NoLocalPort(PortsExhausted),
     /// The address already has [`CONNECTIONS_PER_ADDRESS`] connections.
     #[error("the application at {0} has {CONNECTIONS_PER_ADDRESS} connections already")]
     TooManyConnections(SocketAddr),
@@ -67,6 +71,10 @@ pub enum AppError {
 }
 
 impl AppError {
+    fn of_connect(address: SocketAddr, error: io::Error) -> Self {
+        PortsExhausted::find_in(&error).map_or(Self::Connect(address, error), Self::NoLocalPort)
+    }
+
     /// Returns the request's delivery state. Only an orderly close is sure to come from the application. A reset may
     /// come from a firewall, unless the application is this sidecar's own (`is_own_app`).
     pub(crate) fn delivery_state(&self, is_own_app: bool) -> Delivery {
@@ -74,6 +82,7 @@ impl AppError {
             Self::Exchange(_, SessionSendError::Broken(cause)) => cause,
             Self::Response(..) => return Delivery::Ended,
             Self::TooManyConnections(_) => return Delivery::NoCapacity,
+            Self::NoLocalPort(_) => return Delivery::NoLocalPort,
             Self::Connect(..) | Self::Http1Only(_) | Self::Exchange(..) => return Delivery::NotDelivered,
         };
         let is_end = |error: &io::Error| match error.kind() {
@@ -170,7 +179,7 @@ impl ApplicationPool {
         keepalive: Keepalive,
         content: Content,
     ) -> Result<BoxedStream, AppError> {
-        let failed = |error| AppError::Connect(address, error);
+        let failed = |error| AppError::of_connect(address, error);
         let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(failed)?;
         self.start_tls(stream, content).await.map_err(failed)
     }

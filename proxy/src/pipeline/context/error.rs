@@ -67,6 +67,11 @@ impl Error {
         Self { delivery: DeliveryStatus::Busy, flag: NO_CAPACITY, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason) }
     }
 
+    /// This proxy has no port for a connection to the application. The caller ejects no instance, and tries no other.
+    pub(crate) fn no_local_port(reason: impl ToString) -> Self {
+        Self { flag: NO_CAPACITY, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason.to_string()) }
+    }
+
     /// There is no instance that could get the request.
     pub(crate) fn no_instance(reason: String) -> Self {
         Self { flag: "UH", ..Self::unavailable(reason) }

@@ -268,6 +268,7 @@ impl AppError {
     fn into_attempt_error(self, is_http2: bool) -> AttemptError {
         AttemptError::Failed(match (&self, self.delivery_state(false)) {
             (Self::Response(_, status, _), _) => return AttemptError::Refused(Error::new(*status, self.to_string())),
+            (Self::NoLocalPort(exhausted), _) => AttemptFailure::no_local_port(*exhausted),
             (_, delivery) if delivery.may_be_delivered() => AttemptFailure::no_response(delivery, self),
             (_, Delivery::NoCapacity) => AttemptFailure::no_capacity(self),
             // With HTTP/2, the request was already retried a few times.

@@ -23,6 +23,7 @@ use crate::http::upgrade::Switched;
 use crate::metrics::FailureReason;
 use crate::net::copy::{CloseConditions, copy};
 use crate::net::limits::ConnectionPermit;
+use crate::net::ports::PortsExhausted;
 use crate::net::socket::{BoxedStream, ByteStream, Prefixed, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::observe::flow::ConnectionEnds;
@@ -107,6 +108,10 @@ impl UpstreamTunnel {
 /// Returns a retriable failure. No client bytes have been sent yet, so a retry is safe after any error.
 fn undelivered_failure(error: impl ToString) -> AttemptFailure {
     AttemptFailure::not_delivered(Cause::Connection, error)
+}
+
+fn connect_failure(error: io::Error) -> AttemptFailure {
+    PortsExhausted::find_in(&error).map_or_else(|| undelivered_failure(error), AttemptFailure::no_local_port)
 }
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
@@ -268,7 +273,7 @@ async fn open_direct(
     let DirectCall { destination, endpoint, .. } = &call;
     let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
-    let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(undelivered_failure)?;
+    let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(connect_failure)?;
     let (transport, instance) = match istio {
         Some(istio) => {
             let stream = istio.start_tls(stream, DownstreamProtocol::Bytes).await.map_err(undelivered_failure)?;

@@ -3,6 +3,7 @@
 use http::StatusCode;
 use isthmus_wire::observe::Cause;
 
+use crate::net::ports::PortsExhausted;
 use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::dial::DialError;
 use crate::upstream::session::SessionSendError;
@@ -16,6 +17,8 @@ pub(crate) enum Delivery {
     NoCapacity,
     /// Not delivered, because the data plane in front of the instance has refused the request as one too many.
     Busy,
+    /// Not delivered, because this proxy has no port left. Its own trouble is no reason to fail over, so the call ends.
+    NoLocalPort,
     /// Not delivered, because neither this upstream nor any other opened a session in time.
     TimedOut,
     /// The application itself has closed the connection or the stream, perhaps after reading the request.
@@ -73,6 +76,10 @@ impl AttemptFailure {
         }
     }
 
+    pub(crate) fn no_local_port(exhausted: PortsExhausted) -> Self {
+        Self { delivery: Delivery::NoLocalPort, ..Self::no_capacity(exhausted) }
+    }
+
     pub(crate) fn busy(reason: impl ToString) -> Self {
         Self { delivery: Delivery::Busy, ending: AttemptOutcome::Busy, ..Self::not_delivered(Cause::Instance, reason) }
     }
@@ -91,6 +98,9 @@ impl From<DialError> for AttemptFailure {
     fn from(error: DialError) -> Self {
         let (delivery, ending, cause) = match error {
             DialError::PoolFull | DialError::Abandoned => return Self::no_capacity(error),
+            DialError::Connect(_, ref cause) if let Some(exhausted) = PortsExhausted::find_in(cause) => {
+                return Self::no_local_port(exhausted);
+            }
             DialError::Tls(..) | DialError::Identity(..) | DialError::Suspended(_) => {
                 (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Identity)
             }

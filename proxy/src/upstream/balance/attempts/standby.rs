@@ -88,7 +88,7 @@ impl<'a> OpenDestinations<'a> {
     pub(super) fn record_failure(&self, pick: &Pick, failure: &AttemptFailure) {
         match failure.delivery {
             Delivery::Busy => return self.record_answer(pick.key()),
-            Delivery::NoCapacity | Delivery::Ended => return,
+            Delivery::NoCapacity | Delivery::NoLocalPort | Delivery::Ended => return,
             Delivery::NotDelivered | Delivery::TimedOut | Delivery::Unknown => {}
         }
 
