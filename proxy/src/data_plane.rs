@@ -1,16 +1,17 @@
 //! State shared by all listeners: the view, the identity, and the pools and counters that outlive requests.
 
+mod upkeep;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use http::HeaderValue;
 use ipnet::IpNet;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::decision::plan::{Lookup, LookupKey, why_no_instance};
-use isthmus_model::decision::reauthorization::changes_access;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
@@ -19,7 +20,7 @@ use isthmus_model::view::{Service, View};
 use isthmus_settings::limits::ClientLimits;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::agent::{ANSWER_WITHIN, AgentHandle, STARTING_GATEWAY_WITHIN};
 use crate::comparisons::Comparisons;
@@ -213,7 +214,8 @@ impl DataPlane {
             federated_limits,
         };
         let shared = Arc::new(shared);
-        tokio::spawn(propagate_view_changes(shared.view.clone(), Arc::downgrade(&shared)));
+        tokio::spawn(upkeep::propagate_view_changes(shared.view.clone(), Arc::downgrade(&shared)));
+        tokio::spawn(upkeep::sweep_tables(Arc::downgrade(&shared)));
         Self(shared)
     }
 
@@ -467,23 +469,5 @@ impl DataPlane {
                 return found;
             }
         }
-    }
-}
-
-/// Notifies the balancer of service changes, so that failback timers also run while there are no calls. In a sidecar,
-/// also updates the known neighbouring pods. Wakes the open calls if their rules have changed.
-async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
-    let mut before = view.borrow_and_update().clone();
-    while view.changed().await.is_ok() {
-        let Some(plane) = plane.upgrade() else { return };
-        let after = view.borrow_and_update().clone();
-        plane.balancer.record_view_changes(&before, &after, Instant::now());
-        if plane.agent.is_some() {
-            plane.neighbours.record_view_changes(&before, &after);
-        }
-        if changes_access(&before, &after) {
-            plane.access_changes.send_replace(());
-        }
-        before = after;
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | layer | contents |
 //! | --- | --- |
-//! | `on_wake`, `rate_limit` | polling only after a wake-up; counters of rate limits |
+//! | `idle_time`, `on_wake`, `rate_limit` | the age of unused entries; polling only after a wake-up; counters of rate limits |
 //! | `comparisons`, `observe`, `plugins` | brownout detection; metrics, logs and spans of calls; plug-in processes |
 //! | `metrics` | the proxy's own metrics |
 //! | `net` | connections below HTTP |
@@ -27,6 +27,7 @@ pub mod comparisons;
 pub mod config;
 pub mod data_plane;
 pub mod http;
+mod idle_time;
 pub mod istiod;
 mod lifecycle;
 pub mod listeners;

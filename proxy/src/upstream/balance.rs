@@ -16,9 +16,11 @@ pub(crate) mod outcome;
 pub mod outliers;
 
 #[cfg(test)]
+mod churn_tests;
+#[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use isthmus_model::service::Topology;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
+use locality::targets::Roster;
 pub use locality::{Pick, PortBalancer};
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -44,6 +47,9 @@ use crate::net::tcp::simulated_network;
 /// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
 /// of the federation's. At the limit, the state of idle services is dropped.
 pub const SERVICES_MAX: usize = 16_384;
+/// How long a balancer is kept without calls if the view lacks its service, subset or port. An external host is in no
+/// view, and its ejections should outlast the pauses between calls.
+const UNLISTED_BALANCER_TTL: Duration = Duration::from_secs(3_600);
 
 /// Load, failures and retry budgets of every service in use.
 #[derive(Debug)]
@@ -108,29 +114,72 @@ impl Balancer {
     ) -> Arc<PortBalancer> {
         let known = all.read().get(key).cloned();
         if let Some(known) = known {
+            known.idle.mark_used();
             return known;
         }
 
         let mut all = all.write();
         if all.len() >= SERVICES_MAX {
-            all.retain(|_, traffic| Arc::strong_count(traffic) > 1 || traffic.permits().are_taken());
+            all.retain(|_, traffic| traffic.is_busy());
         }
         all.entry(key.clone()).or_insert_with(|| Arc::new(PortBalancer::new(service, port, self))).clone()
     }
 
-    /// Records the time of the change in the balancers of each service that differs between two views.
+    /// Returns the balancers of a service, each with its subset.
+    fn balancers_of(&self, name: &ServiceName) -> Vec<(Option<Label>, Arc<PortBalancer>)> {
+        let whole = self.services.read().get(name).map(|whole| (None, whole.clone()));
+        let parts = self.parts.read();
+        let own_parts = parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name);
+        own_parts.map(|((_, subset, _), part)| (subset.clone(), part.clone())).chain(whole).collect()
+    }
+
+    /// Updates the balancers of each service that is new or changed in `after`: they record the time of the change, and
+    /// forget the destinations that have left.
     pub(crate) fn record_view_changes(&self, before: &View, after: &View, now: Instant) {
         for change in before.services.diff(&after.services) {
-            let DiffItem::Update { new: (name, service), .. } = change else { continue };
-            if let Some(whole) = self.services.read().get(name) {
-                whole.note_version(service, now);
+            let (DiffItem::Add(name, service) | DiffItem::Update { new: (name, service), .. }) = change else {
+                continue;
+            };
+            let balancers = self.balancers_of(name);
+            if balancers.is_empty() {
+                continue;
             }
 
-            let parts = self.parts.read();
-            let parts_of_service = parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name);
-            for ((_, subset, _), part) in parts_of_service {
-                let subset = subset.as_ref().and_then(|subset| service.subsets.get(subset));
-                part.note_version(subset.unwrap_or(service), now);
+            let mut roster = Roster::of(service);
+            if let Some(former) = before.services.get(name) {
+                roster = roster.without_replaced(former);
+            }
+            for (subset, balancer) in balancers {
+                let subset = subset.and_then(|subset| service.subsets.get(&subset));
+                balancer.note_version(subset.unwrap_or(service), now);
+                balancer.remove_departed(Some(&roster), now);
+            }
+        }
+    }
+
+    /// Drops the balancers of deleted services. Open calls keep theirs until they end.
+    pub(crate) fn forget_services(&self, deleted: &BTreeSet<ServiceName>) {
+        for name in deleted {
+            self.services.write().remove(name);
+        }
+        self.parts.write().retain(|(name, ..), _| !deleted.contains(name));
+    }
+
+    /// Removes the expired destinations and balancers that no change of the view has removed.
+    pub(crate) fn remove_unused(&self, view: &View, now: Instant) {
+        let is_kept = |balancer: &Arc<PortBalancer>, is_listed: bool| {
+            balancer.idle.measure(is_listed || balancer.is_busy(), now) < UNLISTED_BALANCER_TTL
+        };
+        self.services.write().retain(|name, whole| is_kept(whole, view.services.contains_key(name)));
+        self.parts.write().retain(|key, part| is_kept(part, has_part(view, key)));
+
+        // Calls wait for the tables' locks, so those are not held while the destinations are visited.
+        let mut names: BTreeSet<ServiceName> = self.services.read().keys().cloned().collect();
+        names.extend(self.parts.read().keys().map(|(name, ..)| name.clone()));
+        for name in &names {
+            let roster = view.services.get(name).map(|service| Roster::of(service));
+            for (_, balancer) in self.balancers_of(name) {
+                balancer.remove_departed(roster.as_ref(), now);
             }
         }
     }
@@ -157,6 +206,14 @@ impl Balancer {
     pub fn random(&self) -> u64 {
         self.rng.next()
     }
+}
+
+/// Whether the view has the service, the subset and the port of `key`.
+fn has_part(view: &View, (name, subset, port): &BalancerKey) -> bool {
+    view.services.get(name).is_some_and(|service| {
+        subset.as_ref().is_none_or(|subset| service.subsets.contains_key(subset))
+            && port.is_none_or(|port| service.port(port).is_some())
+    })
 }
 
 /// Random numbers for spreading load (splitmix64 over a shared counter): cheap, lock-free, not secret.

@@ -6,10 +6,11 @@ mod pick;
 mod plan_cache;
 mod regular;
 pub(super) mod standby;
+pub(super) mod targets;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::Hash;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,14 +20,15 @@ use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::overload::Criticality;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
+use isthmus_model::service::Topology;
 use isthmus_model::service::selection::Selection;
-use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Topology};
 use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};
 pub use pick::Pick;
 use plan_cache::{CachedPlan, PlanKey};
 use regular::RegularParts;
 use standby::GateState;
+use targets::{Roster, TargetTable};
 use tokio::time::Instant;
 
 use super::Balancer;
@@ -36,13 +38,12 @@ use super::circuit_breaker::{Permits, RetryTokens};
 use super::hangs::{AbandonedCalls, CallKind};
 use super::load::UpstreamState;
 use crate::comparisons::{Comparisons, SharedComparison};
+use crate::idle_time::IdleTime;
 use crate::metrics::Metrics;
 
 /// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
 /// more, each data plane uses a different subset.
 pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
-/// The number of destinations tracked per service at which those that are in no plan are dropped.
-const TARGETS_MAX: usize = 2 * ENDPOINTS_PER_SERVICE_MAX;
 
 /// The balancing state of one service, or of a subset or port that is balanced separately.
 #[derive(Debug)]
@@ -53,8 +54,9 @@ pub struct PortBalancer {
     /// Makes data planes choose different subsets of many sidecars.
     seed: u64,
     permits: Permits,
+    pub(super) idle: IdleTime,
     metrics: Arc<Metrics>,
-    targets: Mutex<HashMap<UpstreamKey, Arc<UpstreamState>>>,
+    targets: Mutex<TargetTable>,
     plans: Mutex<BTreeMap<PlanKey, Arc<CachedPlan>>>,
     regular_parts: Mutex<BTreeMap<PlanKey, RegularParts>>,
     /// The comparison of clusters for each port, kept for as long as a plan uses it.
@@ -64,7 +66,7 @@ pub struct PortBalancer {
     gates: Mutex<BTreeMap<u16, Arc<Mutex<GateState>>>>,
     /// The latest version of the service, and when it was received.
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
-    /// Counts ejections and readmissions. A plan made at an older count is stale.
+    /// Counts ejections, readmissions and removals. A plan made at an older count is stale.
     generation: AtomicU64,
     /// One bit per [`CallKind`], set if the server has sent data first on a connection of that kind.
     server_first_kinds: AtomicU64,
@@ -85,6 +87,7 @@ impl PortBalancer {
             comparisons: Mutex::default(),
             gates: Mutex::default(),
             permits: Permits::default(),
+            idle: IdleTime::default(),
             targets: Mutex::default(),
             plans: Mutex::default(),
             regular_parts: Mutex::default(),
@@ -308,18 +311,20 @@ impl PortBalancer {
     /// Returns the state of a destination, and creates it if needed. A new destination begins a slow start if
     /// `needs_slow_start`.
     fn target_state(&self, key: UpstreamKey, now: Instant, needs_slow_start: bool) -> Arc<UpstreamState> {
-        let mut targets = self.targets.lock();
-        if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {
-            targets.retain(|_, target| Arc::strong_count(target) > 1 || target.has_failures());
-        }
+        self.targets.lock().get_or_insert(key, now, needs_slow_start)
+    }
 
-        let target = targets.entry(key).or_insert_with_key(|key| {
-            let target = UpstreamState::new(key.clone(), now);
-            if needs_slow_start {
-                target.begin_slow_start(now);
-            }
-            Arc::new(target)
-        });
-        target.clone()
+    /// Forgets the destinations that have left the service. `roster` is `None` if the view lacks the service.
+    pub(super) fn remove_departed(&self, roster: Option<&Roster<'_>>, now: Instant) {
+        let has_removed = self.targets.lock().remove_departed(roster, now);
+        if has_removed {
+            // A cached plan must not go on with a state that the table lacks.
+            self.generation.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Whether a call has the balancer or one of its permits.
+    pub(super) fn is_busy(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) > 1 || self.permits.are_taken()
     }
 }

@@ -6,7 +6,7 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarGroups, SidecarId};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServiceOptions, ServicePort, Topology};
-use isthmus_model::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
+use isthmus_model::view::{Coverage, GatewayEndpoint, RemoteBackend, RemoteCluster, Service, Site};
 use prometheus_client::registry::Registry;
 
 use super::outliers::FailureKind;
@@ -68,6 +68,16 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
         variant: None,
         sidecars: SidecarGroups::default(),
     }
+}
+
+pub(crate) fn view_of<const N: usize>(services: [Arc<Service>; N]) -> View {
+    let site = Site {
+        federation: "acme.mesh".parse().expect("valid"),
+        cluster: "us-east".parse().expect("valid"),
+        locality: "r1".parse().expect("valid"),
+    };
+    let services = services.into_iter().map(|service| (service.name.clone(), service)).collect();
+    View { services, ..View::empty(site, Coverage::Complete) }
 }
 
 pub(crate) fn balancer() -> Balancer {

@@ -85,7 +85,7 @@ impl Pick {
         }
     }
 
-    pub(super) fn target(&self) -> &Arc<UpstreamState> {
+    pub(in crate::upstream::balance) fn target(&self) -> &Arc<UpstreamState> {
         &self.load.0
     }
 

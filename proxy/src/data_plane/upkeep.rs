@@ -1,0 +1,116 @@
+//! The data plane's background tasks. They apply changes of the view to its tables, and remove unused entries.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use isthmus_model::decision::reauthorization::changes_access;
+use isthmus_model::name::ServiceName;
+use isthmus_model::value::map::DiffItem;
+use isthmus_model::view::{Coverage, View};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::DataPlaneState;
+
+/// The interval between sweeps. A sweep visits every entry, and the entries' lifetimes are much longer.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Notifies the balancer of service changes, so that failback timers also run while there are no calls. In a sidecar,
+/// also updates the known neighbouring pods. Wakes the open calls if their rules have changed.
+pub(super) async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
+    let mut before = view.borrow_and_update().clone();
+    while view.changed().await.is_ok() {
+        let Some(plane) = plane.upgrade() else { return };
+        let after = view.borrow_and_update().clone();
+        plane.balancer.record_view_changes(&before, &after, Instant::now());
+        if plane.agent.is_some() {
+            plane.neighbours.record_view_changes(&before, &after);
+        }
+        if changes_access(&before, &after) {
+            plane.access_changes.send_replace(());
+        }
+
+        let deleted = deleted_services(&before, &after);
+        if !deleted.is_empty() {
+            plane.balancer.forget_services(&deleted);
+        }
+        before = after;
+    }
+}
+
+/// Returns the services that `after` knows to be deleted. A partial view may also lack a service because the gateway
+/// has not answered for it yet.
+fn deleted_services(before: &View, after: &View) -> BTreeSet<ServiceName> {
+    let is_absent = |name: &ServiceName| match &after.coverage {
+        Coverage::Complete => true,
+        Coverage::Partial { absent, .. } => absent.contains(name),
+    };
+    let removed = before.services.diff(&after.services).filter_map(|change| match change {
+        DiffItem::Remove(name, _) => Some(name),
+        DiffItem::Add(..) | DiffItem::Update { .. } => None,
+    });
+    removed.filter(|name| is_absent(name)).cloned().collect()
+}
+
+/// Removes expired entries from the tables, also while there are no calls, scrapes or changes.
+pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        let Some(plane) = plane.upgrade() else { return };
+        let view = plane.view.borrow().clone();
+        let now = Instant::now();
+        plane.balancer.remove_unused(&view, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use isthmus_identity::tls::LiveIdentity;
+    use prometheus_client::registry::Registry;
+    use tokio::task::yield_now;
+
+    use super::*;
+    use crate::upstream::balance::tests::{PORT, service, view_of};
+    use crate::{DataPlane, Metrics};
+
+    /// A data plane that has called the only service of its view.
+    struct Caller {
+        plane: DataPlane,
+        views: watch::Sender<Arc<View>>,
+    }
+
+    impl Caller {
+        async fn start() -> Self {
+            let mut registry = Registry::default();
+            let metrics = Arc::new(Metrics::register(&mut registry));
+            let (views, view) = watch::channel(Arc::new(view_of([service(1)])));
+            let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
+            plane.balancer().port_balancer(&service(1), PORT);
+            yield_now().await;
+            Self { plane, views }
+        }
+
+        async fn publish(&self, view: View) {
+            self.views.send_replace(Arc::new(view));
+            yield_now().await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_balancer_leaves_with_its_service_but_not_with_an_unanswered_subscription() {
+        let partial = |absent| Coverage::Partial { absent, absent_addresses: HashSet::new() };
+        for (coverage, is_kept) in [
+            (Coverage::Complete, false),
+            (partial(HashSet::from([service(1).name.clone()])), false),
+            (partial(HashSet::new()), true),
+        ] {
+            let caller = Caller::start().await;
+            let balancer = Arc::downgrade(&caller.plane.balancer().port_balancer(&service(1), PORT));
+            caller.publish(View { coverage: coverage.clone(), ..view_of([]) }).await;
+            assert_eq!(balancer.upgrade().is_some(), is_kept, "{coverage:?}");
+        }
+    }
+}
