@@ -1,8 +1,9 @@
 //! The data plane's metrics.
 //!
 //! Labels are bounded: services and clusters are names that the registry admitted, codes are five classes,
-//! reasons are enums. A peer can choose no label freely.
+//! reasons are enums. A peer can choose no label freely. Series with names in their labels expire.
 
+mod expiring;
 pub mod exposition;
 
 use std::fmt::{self, Write};
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+pub use expiring::{ExpiringFamily, ExpiringSeries};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::authorization::Permitted;
 use parking_lot::Mutex;
@@ -19,6 +21,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use tokio::time::Instant;
 
 use crate::observe::overloads::Overloads;
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
@@ -200,17 +203,17 @@ impl EncodeLabelValue for FailureReason {
 #[derive(Clone, Debug)]
 pub struct Metrics {
     /// Finished requests.
-    pub requests: Family<RequestLabels, Counter>,
+    pub requests: ExpiringFamily<RequestLabels, Counter>,
     /// Time from request to response headers.
     pub latency: Family<DirectionLabels, Histogram>,
     /// Retried requests.
-    pub retries: Family<ServiceLabels, Counter>,
+    pub retries: ExpiringFamily<ServiceLabels, Counter>,
     /// Ejected destinations.
-    pub ejections: Family<ServiceLabels, Counter>,
+    pub ejections: ExpiringFamily<ServiceLabels, Counter>,
     /// The sum of the ejections' lengths. It tells a lasting fault from the short ejections of restarts.
-    ejection_seconds: Family<ServiceLabels, Counter<f64, AtomicU64>>,
+    ejection_seconds: ExpiringFamily<ServiceLabels, Counter<f64, AtomicU64>>,
     /// Requests and connections that a policy in a dry run would have denied.
-    dry_run_denials: Family<PolicyLabels, Counter>,
+    dry_run_denials: ExpiringFamily<PolicyLabels, Counter>,
     /// Open tunnel sessions to other proxies.
     pub tunnels: Gauge,
     /// 1 if the rules that redirected a machine's ports to the sidecar are gone.
@@ -265,12 +268,12 @@ impl Metrics {
         let spans_dropped = Counter::default();
         let telemetry = TelemetrySinks::new(lines_dropped.clone(), spans_dropped.clone());
         let metrics = Self {
-            requests: Family::default(),
+            requests: ExpiringFamily::default(),
             latency,
-            retries: Family::default(),
-            ejections: Family::default(),
-            ejection_seconds: Family::default(),
-            dry_run_denials: Family::default(),
+            retries: ExpiringFamily::default(),
+            ejections: ExpiringFamily::default(),
+            ejection_seconds: ExpiringFamily::default(),
+            dry_run_denials: ExpiringFamily::default(),
             tunnels: Gauge::default(),
             redirection_lost: Gauge::default(),
             sessions_moved: Counter::default(),
@@ -332,19 +335,26 @@ impl Metrics {
         self.begin_service(String::new());
     }
 
-    /// Creates a service's series at 0, when the service is first used.
-    pub fn begin_service(&self, service: String) {
+    /// Returns a service's series, and creates them at 0 when the service is first used.
+    pub(crate) fn begin_service(&self, service: String) -> ServiceSeries {
         let labels = ServiceLabels { service };
-        drop(self.retries.get_or_create(&labels));
-        drop(self.ejections.get_or_create(&labels));
-        drop(self.ejection_seconds.get_or_create(&labels));
+        ServiceSeries {
+            _retries: self.retries.get_or_create(&labels),
+            ejections: self.ejections.get_or_create(&labels),
+            ejection_seconds: self.ejection_seconds.get_or_create(&labels),
+        }
     }
 
-    /// Counts an ejection that begins.
-    pub(crate) fn count_ejection(&self, service: String, length: Duration) {
-        let labels = ServiceLabels { service };
-        self.ejections.get_or_create(&labels).inc();
-        self.ejection_seconds.get_or_create(&labels).inc_by(length.as_secs_f64());
+    /// Removes the series that have expired.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        // This renews the series with an empty name, which must always exist.
+        self.begin_service(String::new());
+
+        self.requests.remove_expired(now);
+        self.retries.remove_expired(now);
+        self.ejections.remove_expired(now);
+        self.ejection_seconds.remove_expired(now);
+        self.dry_run_denials.remove_expired(now);
     }
 
     /// Counts a request or connection if a policy in a dry run would have denied it.
@@ -365,9 +375,25 @@ impl Metrics {
     }
 }
 
+/// The series of one service. Its balancer holds them, so that they exist while they are 0.
+#[derive(Debug)]
+pub(crate) struct ServiceSeries {
+    _retries: Arc<ExpiringSeries<Counter>>,
+    ejections: Arc<ExpiringSeries<Counter>>,
+    ejection_seconds: Arc<ExpiringSeries<Counter<f64, AtomicU64>>>,
+}
+
+impl ServiceSeries {
+    /// Counts an ejection that begins.
+    pub(crate) fn count_ejection(&self, length: Duration) {
+        self.ejections.inc();
+        self.ejection_seconds.inc_by(length.as_secs_f64());
+    }
+}
+
 /// A cache of the counter of a connection's last request. Most connections call one service, so one lookup suffices.
 #[derive(Default)]
-pub(crate) struct LastCount(Mutex<Option<(RequestLabels, Counter)>>);
+pub(crate) struct LastCount(Mutex<Option<(RequestLabels, Arc<ExpiringSeries<Counter>>)>>);
 
 impl LastCount {
     /// Counts a finished request.
@@ -379,7 +405,7 @@ impl LastCount {
             counter.inc();
             return;
         }
-        let counter = metrics.requests.get_or_create(&labels).clone();
+        let counter = metrics.requests.get_or_create(&labels);
         counter.inc();
         *last = Some((labels, counter));
     }
@@ -397,41 +423,4 @@ pub(crate) fn class(code: http::StatusCode) -> &'static str {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ejections_are_counted_with_their_lengths() {
-        let mut registry = Registry::default();
-        let metrics = Metrics::register(&mut registry);
-        for millis in [500, 2_000] {
-            metrics.count_ejection("shop/reviews".to_owned(), Duration::from_millis(millis));
-        }
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
-        assert!(text.contains("isthmus_ejections_total{service=\"shop/reviews\"} 2\n"), "{text}");
-        assert!(text.contains("isthmus_ejection_seconds_total{service=\"shop/reviews\"} 2.5\n"), "{text}");
-    }
-
-    #[test]
-    fn alerting_series_exist_from_the_start_in_lower_snake_case() {
-        let mut registry = Registry::default();
-        let metrics = Metrics::register(&mut registry);
-        metrics.begin_service("shop/reviews".to_owned());
-        drop(metrics.connections.get_or_create(&DirectionLabels { direction: Direction::EastWest }));
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
-        for line in [
-            "isthmus_ejections_total{service=\"\"} 0",
-            "isthmus_retries_total{service=\"\"} 0",
-            "isthmus_ejections_total{service=\"shop/reviews\"} 0",
-            "isthmus_ejection_seconds_total{service=\"shop/reviews\"} 0.0",
-            "isthmus_handshakes_failed_total{reason=\"tls\"} 0",
-            "isthmus_handshakes_failed_total{reason=\"identity\"} 0",
-            "isthmus_connections_refused_total{reason=\"source\"} 0",
-            "isthmus_connections{direction=\"east_west\"} 0",
-        ] {
-            assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
-        }
-    }
-}
+mod tests;

@@ -159,7 +159,7 @@ async fn requests_are_split_by_weight_and_counted_per_backend() {
         let cluster = KnownCluster(Some("us-east".parse().expect("valid")));
         let service = CalledService::Service(service.parse().expect("valid"));
         let labels = RequestLabels { direction: Direction::Outbound, service, cluster, code: "2xx" };
-        client.plane.metrics().requests.get_or_create_owned(&labels).get()
+        client.plane.metrics().requests.get_or_create(&labels).get()
     };
     assert_eq!((counted(NEXT), counted(SERVICE)), (next as u64, 200 - next as u64));
 }
@@ -549,8 +549,7 @@ async fn slow_client_gets_408_and_causes_no_ejection() {
         let answer = crate::federation::read_head(&mut stream).await;
         assert_eq!(status(&answer), "408", "{answer}");
     }
-    let ejections =
-        client.plane.metrics().ejections.get_or_create_owned(&ServiceLabels { service: SERVICE.to_owned() });
+    let ejections = client.plane.metrics().ejections.get_or_create(&ServiceLabels { service: SERVICE.to_owned() });
     assert_eq!(ejections.get(), 0);
     assert_eq!(status(&get(client.address, "/", "").await), "200");
 }

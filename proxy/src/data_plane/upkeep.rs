@@ -61,6 +61,7 @@ pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
         let view = plane.view.borrow().clone();
         let now = Instant::now();
         plane.balancer.remove_unused(&view, now);
+        plane.metrics.remove_expired(now);
     }
 }
 
@@ -73,12 +74,14 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
+    use crate::observe::pairs::SERIES_TTL;
     use crate::upstream::balance::tests::{PORT, service, view_of};
     use crate::{DataPlane, Metrics};
 
     /// A data plane that has called the only service of its view.
     struct Caller {
         plane: DataPlane,
+        registry: Registry,
         views: watch::Sender<Arc<View>>,
     }
 
@@ -90,7 +93,13 @@ mod tests {
             let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
             plane.balancer().port_balancer(&service(1), PORT);
             yield_now().await;
-            Self { plane, views }
+            Self { plane, registry, views }
+        }
+
+        fn series_of_service(&self) -> usize {
+            let mut text = String::new();
+            prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("text");
+            text.matches("shop/reviews").count()
         }
 
         async fn publish(&self, view: View) {
@@ -112,5 +121,18 @@ mod tests {
             caller.publish(View { coverage: coverage.clone(), ..view_of([]) }).await;
             assert_eq!(balancer.upgrade().is_some(), is_kept, "{coverage:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_series_of_a_service_expire_a_day_after_its_deletion() {
+        let caller = Caller::start().await;
+        sleep(3 * SERIES_TTL).await;
+        assert_eq!(caller.series_of_service(), 3, "the service exists");
+
+        caller.publish(view_of([])).await;
+        sleep(SERIES_TTL - 2 * SWEEP_INTERVAL).await;
+        assert_eq!(caller.series_of_service(), 3);
+        sleep(4 * SWEEP_INTERVAL).await;
+        assert_eq!(caller.series_of_service(), 0);
     }
 }

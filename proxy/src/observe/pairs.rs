@@ -33,8 +33,8 @@ const WORKLOADS_MAX: usize = 16;
 const OUTCOMES_MAX: usize = 16;
 /// The time for which a slow request stays a pair's exemplar while faster ones follow: a usual scrape interval.
 const EXEMPLAR_LASTS: Duration = Duration::from_secs(60);
-/// The time for which a pair is kept without traffic.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+/// The time for which a pair, or another series with names in its labels, is kept without traffic.
+pub(crate) const SERIES_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Upper bounds of the lengths of bodies, in bytes.
 pub(crate) const LENGTH_BOUNDS: [f64; 8] = [1.0, 10.0, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7];
 
@@ -237,9 +237,9 @@ impl Pair {
         self.counts.lock()
     }
 
-    /// Whether the pair has had no traffic for [`KEPT_FOR`].
+    /// Whether the pair has had no traffic for [`SERIES_TTL`].
     fn is_over(&self) -> bool {
-        self.lock_counts().last.elapsed() > KEPT_FOR
+        self.lock_counts().last.elapsed() > SERIES_TTL
     }
 
     /// Counts a request that ends `now`, with the lengths of its body and of the response's.

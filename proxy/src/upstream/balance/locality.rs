@@ -39,7 +39,7 @@ use super::hangs::{AbandonedCalls, CallKind};
 use super::load::UpstreamState;
 use crate::comparisons::{Comparisons, SharedComparison};
 use crate::idle_time::IdleTime;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, ServiceSeries};
 
 /// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
 /// more, each data plane uses a different subset.
@@ -56,6 +56,7 @@ pub struct PortBalancer {
     permits: Permits,
     pub(super) idle: IdleTime,
     metrics: Arc<Metrics>,
+    series: ServiceSeries,
     targets: Mutex<TargetTable>,
     plans: Mutex<BTreeMap<PlanKey, Arc<CachedPlan>>>,
     regular_parts: Mutex<BTreeMap<PlanKey, RegularParts>>,
@@ -77,12 +78,12 @@ pub struct PortBalancer {
 
 impl PortBalancer {
     pub(super) fn new(service: &Service, port: u16, balancer: &Balancer) -> Self {
-        balancer.metrics.begin_service(service.name.to_string());
         Self {
             service: service.name.clone(),
             place: balancer.place.clone(),
             seed: balancer.own_client,
             metrics: balancer.metrics.clone(),
+            series: balancer.metrics.begin_service(service.name.to_string()),
             reported: balancer.comparisons.clone(),
             comparisons: Mutex::default(),
             gates: Mutex::default(),

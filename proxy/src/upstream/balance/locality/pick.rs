@@ -340,7 +340,7 @@ impl Pick {
     ) {
         let Some(ejected_for) = target.update_record(change) else { return };
         self.traffic.generation.fetch_add(1, Ordering::AcqRel);
-        self.traffic.metrics.count_ejection(self.traffic.service.to_string(), ejected_for);
+        self.traffic.series.count_ejection(ejected_for);
         tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");
     }
 }
