@@ -350,6 +350,7 @@ impl Metrics {
         // This renews the series with an empty name, which must always exist.
         self.begin_service(String::new());
 
+        self.pairs.remove_expired(now);
         self.requests.remove_expired(now);
         self.retries.remove_expired(now);
         self.ejections.remove_expired(now);

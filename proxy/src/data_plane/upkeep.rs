@@ -34,6 +34,7 @@ pub(super) async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>,
         let deleted = deleted_services(&before, &after);
         if !deleted.is_empty() {
             plane.balancer.forget_services(&deleted);
+            plane.metrics.pairs.mark_deleted(&deleted);
         }
         before = after;
     }

@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::observe::pairs::SERIES_TTL;
 

@@ -1,22 +1,18 @@
-//! The table of workload pairs and their counts.
-//!
-//! The table is bounded: a peer can choose workload names only for its own service account, and no foreign cluster can
-//! fill more than a quarter.
+//! Pairs of workloads, and their counts.
 
-use std::borrow::{Borrow, Cow};
-use std::collections::{HashMap, HashSet};
-use std::hash::{Hash, Hasher};
+mod table;
+
+use std::borrow::Cow;
 use std::ops::AddAssign;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{CallCounts, DURATION_BOUNDS, PASSTHROUGH};
-use parking_lot::{Mutex, MutexGuard, RwLock};
-use prometheus_client::metrics::counter::Counter;
-use tokio::sync::Notify;
+use parking_lot::{Mutex, MutexGuard};
+pub(crate) use table::Pairs;
 use tokio::time::Instant;
 
 use super::peer::WorkloadNames;
@@ -25,10 +21,6 @@ use super::peer::WorkloadNames;
 pub(crate) const PAIRS_OF_SIDECAR: usize = 1_000;
 /// The most pairs at a gateway.
 pub(crate) const PAIRS_OF_GATEWAY: usize = 20_000;
-/// One foreign cluster may take the table's size divided by this.
-const FOREIGN_PART: usize = 4;
-/// The most workload names for one service account.
-const WORKLOADS_MAX: usize = 16;
 /// The most distinct outcomes per pair. Further ones are counted by status class.
 const OUTCOMES_MAX: usize = 16;
 /// The time for which a slow request stays a pair's exemplar while faster ones follow: a usual scrape interval.
@@ -108,11 +100,24 @@ pub(crate) struct PairKey {
 
 impl PairKey {
     /// The end that is not this data plane.
-    fn other_end(&mut self) -> &mut PairEnd {
+    pub(super) fn other_end(&self) -> &PairEnd {
         match self.reporter {
-            ReporterSide::Source => &mut self.destination,
-            ReporterSide::Destination => &mut self.source,
+            ReporterSide::Source => &self.destination,
+            ReporterSide::Destination => &self.source,
         }
+    }
+
+    fn remove_other_names(&mut self) {
+        match self.reporter {
+            ReporterSide::Source => self.destination.names = None,
+            ReporterSide::Destination => self.source.names = None,
+        }
+    }
+
+    /// The other end's identity and names, if it has both.
+    fn other_workload(&self) -> Option<(&SpiffeId, &WorkloadNames)> {
+        let other = self.other_end();
+        other.id.as_ref().zip(other.names.as_ref())
     }
 
     /// The other end's cluster, if that is not the own one.
@@ -181,6 +186,8 @@ pub(crate) struct PairCounts {
     /// The counts already reported to the gateway.
     pub(crate) reported: CallCounts,
     last: Instant,
+    /// Whether the service was deleted after the last traffic.
+    is_service_deleted: bool,
 }
 
 /// A histogram: a count for each bucket (not cumulative), and one for values above the last bound.
@@ -229,6 +236,7 @@ impl Pair {
             lengths: [const { Distribution::EMPTY }; 2],
             reported: CallCounts::default(),
             last: Instant::now(),
+            is_service_deleted: false,
         };
         Self { key, counts: Mutex::new(counts), bytes: Default::default(), line: OnceLock::new() }
     }
@@ -237,15 +245,10 @@ impl Pair {
         self.counts.lock()
     }
 
-    /// Whether the pair has had no traffic for [`SERIES_TTL`].
-    fn is_over(&self) -> bool {
-        self.lock_counts().last.elapsed() > SERIES_TTL
-    }
-
     /// Counts a request that ends `now`, with the lengths of its body and of the response's.
     pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: PairOutcome, lengths: [u64; 2]) {
         let mut counts = self.lock_counts();
-        counts.last = now;
+        counts.note_traffic(now);
         counts.count_outcome(outcome);
         counts.milliseconds.add(&DURATION_BOUNDS, took.as_secs_f64() * 1e3);
         for (distribution, length) in counts.lengths.iter_mut().zip(lengths) {
@@ -268,19 +271,24 @@ impl Pair {
     /// Counts a connection that has begun.
     pub(crate) fn count_opened(&self) {
         let mut counts = self.lock_counts();
-        counts.last = Instant::now();
+        counts.note_traffic(Instant::now());
         counts.opened += 1;
     }
 
     /// Counts a connection that has ended.
     pub(crate) fn count_closed(&self, flag: &'static str) {
         let mut counts = self.lock_counts();
-        counts.last = Instant::now();
+        counts.note_traffic(Instant::now());
         counts.count_outcome(PairOutcome { code: 0, grpc_status: None, flag });
     }
 }
 
 impl PairCounts {
+    fn note_traffic(&mut self, now: Instant) {
+        self.last = now;
+        self.is_service_deleted = false;
+    }
+
     fn count_outcome(&mut self, mut outcome: PairOutcome) {
         let is_full = self.outcomes.len() >= OUTCOMES_MAX;
         if is_full && !self.outcomes.iter().any(|(known, _)| *known == outcome) {
@@ -295,9 +303,10 @@ impl PairCounts {
 }
 
 /// A cache of the pair of a connection's last call, for destinations of which only the cluster is known. Most
-/// connections call one service, so one lookup suffices.
+/// connections call one service, so one lookup suffices. The reference is weak, so that an idle connection keeps no
+/// pair in the table.
 #[derive(Debug, Default)]
-pub(crate) struct LastPair(Mutex<Option<Arc<Pair>>>);
+pub(crate) struct LastPair(Mutex<Weak<Pair>>);
 
 impl LastPair {
     /// Returns the pair of a call; `find` looks it up if it differs from the last one.
@@ -311,190 +320,15 @@ impl LastPair {
         let mut last = self.0.lock();
         let is_same =
             |key: &PairKey| key.protocol == protocol && key.service == *service && key.destination == *destination;
-        last.take_if(|pair| !is_same(&pair.key));
-        last.get_or_insert_with(find).clone()
-    }
-}
-
-/// A pair in the table, which is found by its key.
-#[derive(Debug)]
-struct KeyedPair(Arc<Pair>);
-
-impl Borrow<PairKey> for KeyedPair {
-    fn borrow(&self) -> &PairKey {
-        &self.0.key
-    }
-}
-
-impl Hash for KeyedPair {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.0.key.hash(state);
-    }
-}
-
-impl PartialEq for KeyedPair {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.key == other.0.key
-    }
-}
-
-impl Eq for KeyedPair {}
-
-/// All pairs of a data plane.
-#[derive(Debug)]
-pub(crate) struct Pairs {
-    max: usize,
-    table: RwLock<PairTable>,
-    /// The number of lookups of pairs that the table had no room for.
-    pub(crate) unlisted: Counter,
-    /// The time of the last report to the gateway.
-    pub(crate) last_report: Mutex<Instant>,
-    /// Notified when a session to another cluster is dialed. The next traffic report names that cluster, so that the
-    /// gateway monitors its health.
-    pub(crate) dialed_remote: Notify,
-}
-
-#[derive(Debug, Default)]
-struct PairTable {
-    pairs: HashSet<KeyedPair>,
-    /// The names that the workloads of each service account claim.
-    names: HashMap<SpiffeId, Vec<WorkloadNames>>,
-    /// The number of pairs with an end in each foreign cluster.
-    foreign: HashMap<ClusterName, usize>,
-}
-
-impl Pairs {
-    pub(crate) fn new(max: usize) -> Self {
-        Self {
-            max,
-            table: RwLock::default(),
-            unlisted: Counter::default(),
-            dialed_remote: Notify::new(),
-            last_report: Mutex::new(Instant::now()),
+        if let Some(pair) = last.upgrade().filter(|pair| is_same(&pair.key)) {
+            return pair;
         }
-    }
 
-    /// Returns the pair for `key`, creating it if necessary, or the overflow pair if the table has no room.
-    pub(crate) fn get(&self, mut key: PairKey) -> Arc<Pair> {
-        let find = |table: &PairTable, key: &mut PairKey| {
-            if !table.pairs.contains(key) {
-                table.limit(key, self.max);
-            }
-            table.pairs.get(key).map(|KeyedPair(pair)| pair.clone())
-        };
-        let known = find(&self.table.read(), &mut key);
-        let pair = known.unwrap_or_else(|| {
-            let mut table = self.table.write();
-            find(&table, &mut key).unwrap_or_else(|| {
-                let pair = Arc::new(Pair::new(key));
-                table.insert(KeyedPair(pair.clone()));
-                pair
-            })
-        });
-        if pair.key.is_unlisted() {
-            self.unlisted.inc();
-        }
+        let pair = find();
+        *last = Arc::downgrade(&pair);
         pair
-    }
-
-    /// Returns all pairs, after evicting those that had no traffic for a day.
-    pub(crate) fn current(&self) -> Vec<Arc<Pair>> {
-        let all =
-            |table: &PairTable| -> Vec<Arc<Pair>> { table.pairs.iter().map(|KeyedPair(pair)| pair.clone()).collect() };
-        let pairs = all(&self.table.read());
-        if !pairs.iter().any(|pair| pair.is_over()) {
-            return pairs;
-        }
-        drop(pairs);
-        let mut table = self.table.write();
-        // A pair that is still referenced is kept: open sessions cache their last pair.
-        let kept = |KeyedPair(pair): &KeyedPair| Arc::strong_count(pair) > 1 || !pair.is_over();
-        let kept: Vec<KeyedPair> = table.pairs.drain().filter(kept).collect();
-        *table = PairTable::default();
-        kept.into_iter().for_each(|listed| table.insert(listed));
-        all(&table)
-    }
-}
-
-impl PairTable {
-    /// Applies the limits to the key of a new pair. Removes the other end's names if its service account has too many,
-    /// and substitutes the overflow key if there is no room.
-    fn limit(&self, key: &mut PairKey, max: usize) {
-        let other = key.other_end();
-        if let (Some(id), Some(names)) = (&other.id, &other.names)
-            && self.names.get(id).is_some_and(|known| known.len() >= WORKLOADS_MAX && !known.contains(names))
-        {
-            other.names = None;
-        }
-        let of_cluster = key.foreign_cluster().and_then(|cluster| self.foreign.get(cluster));
-        let has_room = self.pairs.len() < max && of_cluster.is_none_or(|pairs| *pairs < max / FOREIGN_PART);
-        if !has_room && !self.pairs.contains(key) {
-            *key = key.unlisted();
-        }
-    }
-
-    fn insert(&mut self, listed: KeyedPair) {
-        let mut key = listed.0.key.clone();
-        if let Some(cluster) = key.foreign_cluster() {
-            *self.foreign.entry(cluster.clone()).or_default() += 1;
-        }
-        if let PairEnd { id: Some(id), names: Some(names), .. } = key.other_end() {
-            let known = self.names.entry(id.clone()).or_default();
-            if !known.contains(names) {
-                known.push(names.clone());
-            }
-        }
-        self.pairs.insert(listed);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn end(id: &str, names: &str) -> PairEnd {
-        let id: SpiffeId = id.parse().expect("valid");
-        PairEnd { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: names.parse().ok() }
-    }
-
-    fn call(source: PairEnd) -> PairKey {
-        let destination = end("spiffe://us-east.acme.mesh/ns/shop/sa/reviews", "reviews-v1/reviews/v1");
-        let service = CalledDestination::Service("shop/reviews".parse().expect("valid"));
-        PairKey { reporter: ReporterSide::Destination, protocol: CallProtocol::Http, source, destination, service }
-    }
-
-    #[test]
-    fn cardinality_is_limited_per_service_account_and_per_remote_cluster() {
-        let pairs = Pairs::new(200);
-        let named = |number: usize| end("spiffe://us-west.acme.mesh/ns/shop/sa/a", &format!("a-{number}/a/v1"));
-        for number in (0..1_000).chain(0..1_000) {
-            let pair = pairs.get(call(named(number)));
-            assert_eq!(pair.key.source.names.is_some(), number < WORKLOADS_MAX, "{number}");
-        }
-        assert_eq!(pairs.current().len(), WORKLOADS_MAX + 1);
-        for number in 0..1_000 {
-            pairs.get(call(end(&format!("spiffe://us-west.acme.mesh/ns/shop/sa/b-{number}"), "")));
-        }
-        assert_eq!(pairs.current().len(), 200 / FOREIGN_PART + 1, "and one for all others");
-        assert_eq!(pairs.unlisted.get(), 1_000 - (50 - 17));
-        let near = pairs.get(call(end("spiffe://us-east.acme.mesh/ns/shop/sa/b", "")));
-        assert!(near.key.source.id.is_some(), "the own cluster has room");
-    }
-
-    #[test]
-    fn excess_codes_are_counted_by_status_class() {
-        let pair = Pair::new(call(PairEnd::default()));
-        let outcome = |code| PairOutcome { code, grpc_status: None, flag: super::super::flow::NONE };
-        for code in (400..450).chain([404]) {
-            pair.count_request(Instant::now(), Duration::ZERO, outcome(code), [0, 10_001]);
-        }
-        let counts = pair.lock_counts();
-        assert_eq!(counts.outcomes.len(), OUTCOMES_MAX);
-        let count = |code| counts.outcomes.iter().find(|(known, _)| known.code == code).map(|(_, count)| *count);
-        assert_eq!((count(404), count(400), count(449)), (Some(2), Some(50 - 16 + 1), None));
-        assert_eq!(
-            (counts.lengths[0].within, counts.lengths[1].within),
-            ([51, 0, 0, 0, 0, 0, 0, 0], [0, 0, 0, 0, 0, 51, 0, 0])
-        );
-    }
-}
+mod tests;

@@ -2,8 +2,8 @@
 //! name, app and version.
 
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Weak};
 
 use http::HeaderValue;
 use isthmus_model::name::spiffe::SpiffeId;
@@ -88,7 +88,8 @@ pub(crate) struct SessionPair {
 struct PairCache {
     /// The other end's last `x-isthmus-peer` header.
     peer_header: Option<HeaderValue>,
-    pair: Option<(CallProtocol, Arc<Pair>)>,
+    /// Weak, so that an idle session keeps no pair in the table.
+    pair: Weak<Pair>,
 }
 
 impl SessionPair {
@@ -111,15 +112,17 @@ impl SessionPair {
     ) -> Arc<Pair> {
         let mut last = self.last.lock();
         let is_same = peer_header.is_none() || peer_header == last.peer_header;
-        if is_same
-            && let Some((known, pair)) = &last.pair
-            && *known == protocol
-        {
-            return pair.clone();
+        if is_same && let Some(pair) = last.pair.upgrade().filter(|pair| pair.key.protocol == protocol) {
+            return pair;
         }
+
         last.peer_header = peer_header.or(last.peer_header.take());
         let pair = find(last.peer_header.as_ref());
-        last.pair = Some((protocol, pair.clone()));
+
+        // A substitute from a full table is not cached, so that the session gets its own pair once there is room.
+        let has_lost_names = last.peer_header.is_some() && pair.key.other_end().names.is_none();
+        let is_substitute = has_lost_names || pair.key.is_unlisted();
+        last.pair = if is_substitute { Weak::new() } else { Arc::downgrade(&pair) };
         pair
     }
 }
