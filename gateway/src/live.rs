@@ -199,12 +199,14 @@ impl Live {
         }
     }
 
-    /// Records the calls of the gateway's own data plane until dropped.
+    /// Records the calls of the gateway's own data plane, and removes expired calls, until dropped.
     pub async fn follow(self, plane: DataPlane) {
         loop {
             sleep(REPORT_INTERVAL_VIEWED).await;
             let (covers, calls) = plane.take_calls();
             self.record_calls("", covers, calls);
+            self.history.lock().remove_expired(self.began.elapsed());
+            self.comparisons.remove_expired();
         }
     }
 }

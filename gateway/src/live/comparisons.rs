@@ -44,7 +44,22 @@ struct ComparisonTable {
     swept_at: Option<Instant>,
 }
 
+impl ComparisonTable {
+    fn remove_expired(&mut self, now: Instant) {
+        if self.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
+            self.swept_at = Some(now);
+            self.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + REPORT_TTL));
+            self.reports.retain(|_, all| !all.is_empty());
+        }
+    }
+}
+
 impl ComparisonPool {
+    /// Removes the expired reports. After a brownout, no further exchange does.
+    pub(super) fn remove_expired(&self) {
+        self.0.lock().remove_expired(Instant::now());
+    }
+
     /// Stores a data plane's reports, and returns the summed results that other data planes have reported since its
     /// previous exchange.
     pub(crate) fn exchange_reports(
@@ -54,11 +69,7 @@ impl ComparisonPool {
     ) -> Vec<ComparisonReport> {
         let mut table = self.0.lock();
         let now = Instant::now();
-        if table.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
-            table.swept_at = Some(now);
-            table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + REPORT_TTL));
-            table.reports.retain(|_, all| !all.is_empty());
-        }
+        table.remove_expired(now);
         let answers = reports.into_iter().filter_map(|report| {
             let subject = report.subject.clone();
             let all = table.reports.entry(subject.clone()).or_default();

@@ -1,17 +1,20 @@
 //! Fifteen minutes of calls, by caller and destination. Pure: the time is an argument.
 
-use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 
-/// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At the limit, the edges
-/// that have been idle longest are evicted.
+/// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At this limit and
+/// the next, the edges that have been idle longest are evicted.
 const EDGES_MAX: usize = 8_000;
 /// The most edges per reporter, so that no reporter can fill the table.
 const EDGES_PER_REPORTER_MAX: usize = 1_000;
+/// The time without calls after which an edge may be evicted: three report intervals.
+const EVICTABLE_AFTER: Duration = Duration::from_secs(30);
+/// An eviction frees a limit divided by this, so that not every new edge needs one.
+const EVICTED_PART: usize = 8;
 /// The length of a step (time bucket) in the short history, which also records call durations.
 const FINE_STEP: Duration = Duration::from_secs(2);
 const FINE_STEPS: usize = 12;
@@ -44,6 +47,8 @@ pub(super) struct TrafficHistory {
     edges: HashMap<Edge, Box<Rings>>,
     /// The number of edges that each reporter created.
     reporters: HashMap<Arc<str>, usize>,
+    /// The short step of the last eviction. There is at most one in a step, because each visits all edges.
+    evicted_in: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -107,10 +112,8 @@ fn number(now: Duration, length: Duration) -> u64 {
 impl TrafficHistory {
     /// Records `tally`, spread evenly over the period `covers` before `now`.
     pub(super) fn add(&mut self, reporter: &str, now: Duration, covers: Duration, edge: Edge, tally: &CallCounts) {
-        if !self.edges.contains_key(&edge) {
-            if self.edges.len() >= EDGES_MAX {
-                self.forget_idle();
-            }
+        if !self.edges.contains_key(&edge) && !self.has_room(reporter) {
+            self.evict_idle(now);
             if !self.has_room(reporter) {
                 return;
             }
@@ -128,40 +131,67 @@ impl TrafficHistory {
         });
     }
 
-    /// Whether `reporter` is below its limit of edges. The gateway itself reports with an empty name, and is exempt.
     fn has_room(&self, reporter: &str) -> bool {
-        reporter.is_empty() || self.reporters.get(reporter).is_none_or(|edges| *edges < EDGES_PER_REPORTER_MAX)
+        self.edges.len() < EDGES_MAX && !self.is_reporter_full(reporter)
     }
 
-    fn retain(&mut self, mut keeps: impl FnMut(&Rings) -> bool) {
-        let reporters = &mut self.reporters;
-        self.edges.retain(|_, rings| {
-            let keeps = keeps(rings);
-            if !keeps && let Some(edges) = reporters.get_mut(&rings.reporter) {
-                *edges -= 1;
-                if *edges == 0 {
-                    reporters.remove(&rings.reporter);
-                }
-            }
-            keeps
-        });
+    /// Whether `reporter` has reached its limit of edges. The gateway itself reports with an empty name, and is exempt.
+    fn is_reporter_full(&self, reporter: &str) -> bool {
+        !reporter.is_empty() && self.edges_of(reporter) >= EDGES_PER_REPORTER_MAX
     }
 
-    /// Evicts the eighth of the edges that has been idle longest.
-    fn forget_idle(&mut self) {
-        let mut ages: Vec<u64> = self.edges.values().map(|rings| rings.fine.last).collect();
-        ages.sort_unstable();
-        let limit = ages[EDGES_MAX / 8];
-        // Many edges may have the same age, so only as many of those at `limit` are evicted as needed.
-        let mut left = EDGES_MAX / 8 - ages.partition_point(|age| *age < limit) + 1;
-        self.retain(|rings| match rings.fine.last.cmp(&limit) {
-            Ordering::Less => false,
-            Ordering::Equal if left > 0 => {
-                left -= 1;
-                false
+    fn edges_of(&self, reporter: &str) -> usize {
+        self.reporters.get(reporter).copied().unwrap_or(0)
+    }
+
+    fn remove(&mut self, edge: &Edge) {
+        let Some(rings) = self.edges.remove(edge) else { return };
+        match self.reporters.get_mut(&rings.reporter) {
+            Some(edges) if *edges > 1 => *edges -= 1,
+            _ => drop(self.reporters.remove(&rings.reporter)),
+        }
+    }
+
+    /// Evicts the edges that have been idle longest, under each limit that is reached.
+    fn evict_idle(&mut self, now: Duration) {
+        let step = number(now, FINE_STEP);
+        if self.evicted_in.replace(step) == Some(step) {
+            return;
+        }
+
+        let is_table_full = self.edges.len() >= EDGES_MAX;
+        let mut idle = Vec::new();
+        for (edge, rings) in &self.edges {
+            let full_reporter = self.is_reporter_full(&rings.reporter).then(|| rings.reporter.clone());
+            let is_idle = rings.fine.last + number(EVICTABLE_AFTER, FINE_STEP) < step;
+            if is_idle && (is_table_full || full_reporter.is_some()) {
+                idle.push((rings.fine.last, edge.clone(), full_reporter));
             }
-            _ => true,
-        });
+        }
+        idle.sort_unstable_by_key(|(last_step, ..)| *last_step);
+
+        let is_near_limit = |count: usize, limit: usize| count + limit / EVICTED_PART > limit;
+        for (_, edge, full_reporter) in idle {
+            let is_in_the_way = (is_table_full && is_near_limit(self.edges.len(), EDGES_MAX))
+                || full_reporter
+                    .is_some_and(|reporter| is_near_limit(self.edges_of(&reporter), EDGES_PER_REPORTER_MAX));
+            if is_in_the_way {
+                self.remove(&edge);
+            }
+        }
+    }
+
+    /// Removes the edges without a call in the last 15 minutes.
+    pub(super) fn remove_expired(&mut self, now: Duration) {
+        let step = number(now, STEP);
+        let expired = self.edges.iter().filter(|(_, rings)| rings.coarse.last + (STEPS as u64) < step);
+        let expired: Vec<Edge> = expired.map(|(edge, _)| edge.clone()).collect();
+        for edge in &expired {
+            self.remove(edge);
+        }
+
+        self.edges.shrink_to(2 * self.edges.len());
+        self.reporters.shrink_to(2 * self.reporters.len());
     }
 
     /// Returns the call count of each call graph edge over the last two complete `STEP` intervals. Skips edges without
@@ -186,7 +216,7 @@ impl TrafficHistory {
     ) -> Vec<Observed> {
         let fine = number(now, FINE_STEP);
         let coarse = number(now, STEP);
-        self.retain(|rings| rings.coarse.last + STEPS as u64 >= coarse);
+        self.remove_expired(now);
         let wanted = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
         let observed = |(edge, rings): (&Edge, &Rings)| {
             let mut present = CallCounts::default();
@@ -267,5 +297,29 @@ mod tests {
         let seen = history.recent(SECOND * 1_004, |_| true, true);
         assert!((80..=120).contains(&seen[0].present.count), "{}", seen[0].present.count);
         assert!(seen[0].steps.iter().all(|(calls, _)| *calls <= 101));
+    }
+
+    #[test]
+    fn a_reporters_idle_edges_give_way_to_its_new_ones() {
+        let mut history = TrafficHistory::default();
+        history.add("b", SECOND, SECOND, edge(0), &calls(1));
+        for source in 1..3 * EDGES_PER_REPORTER_MAX {
+            let now = SECOND * u32::try_from(source / 10).expect("small");
+            history.add("a", now, SECOND, edge(1), &calls(1));
+            history.add("a", now, SECOND, edge(source), &calls(1));
+            assert!(history.edges.contains_key(&edge(1)) && history.edges.contains_key(&edge(source)), "{source}");
+        }
+        assert!(history.edges_of("a") <= EDGES_PER_REPORTER_MAX);
+        assert!(history.edges.contains_key(&edge(0)), "another reporter is below its limit");
+    }
+
+    #[test]
+    fn busy_edges_are_not_evicted_for_a_new_one() {
+        for (reporter, limit) in [("", EDGES_MAX), ("a", EDGES_PER_REPORTER_MAX)] {
+            let mut history = TrafficHistory::default();
+            (0..limit).for_each(|source| history.add(reporter, SECOND, SECOND, edge(source), &calls(1)));
+            history.add(reporter, EVICTABLE_AFTER, SECOND, edge(limit), &calls(1));
+            assert!(history.edges.len() == limit && !history.edges.contains_key(&edge(limit)));
+        }
     }
 }
