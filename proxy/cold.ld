@@ -49,6 +49,9 @@ SECTIONS
     *(.text.*12workload_api* .text.*spiffe_workload_api*)
     *(.text._ZN6rustls6client3ech* .text._ZN4core5slice4sort*)
 
+    /* The compression of a scrape. */
+    *(.text.*6flate2* .text.*11miniz_oxide* .text.*9crc32fast*)
+
     /* How a task is ended from outside. */
     *(.text._ZN5tokio7runtime4task3raw8shutdown* .text._ZN5tokio7runtime4task3raw21drop_join_handle_slow*)
   }

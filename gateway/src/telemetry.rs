@@ -4,13 +4,15 @@ mod cluster_info;
 mod expiry_gauges;
 mod replica_gauges;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use cluster_info::ClusterInfo;
@@ -19,7 +21,8 @@ use isthmus_api::{EventKey, EventKind};
 use isthmus_config::Listen;
 use isthmus_model::health::Reach;
 use isthmus_proxy::metrics::Metrics;
-use isthmus_proxy::metrics::exposition::expose;
+use isthmus_proxy::metrics::exposition::{MetricsText, expose};
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -57,11 +60,18 @@ impl Exposition {
         Self(Arc::new(Gauges::register(state, registry, calls)))
     }
 
-    /// Returns the metrics in the text format. Empty if a metric cannot be written.
+    /// Returns the metrics as text, and stops once that is longer than `len_max` bytes. Empty if a metric cannot be
+    /// written.
     #[must_use]
-    pub fn text(&self) -> String {
-        self.0.read();
-        expose(&self.0.registry, &self.0.calls, &HeaderMap::new()).map(|(_, text)| text).unwrap_or_default()
+    pub fn text(&self, len_max: usize) -> String {
+        let mut text = String::new();
+        for part in self.0.expose(&HeaderMap::new()).into_iter().flatten().map_while(Result::ok) {
+            text.push_str(&String::from_utf8_lossy(&part));
+            if text.len() > len_max {
+                break;
+            }
+        }
+        text
     }
 }
 
@@ -73,7 +83,8 @@ struct FailoverLabels {
 
 /// Gauges that are read off the watched state at each scrape.
 struct Gauges {
-    registry: Registry,
+    /// Locked while the gauges are read and written, because a concurrent scrape would clear their families.
+    registry: Mutex<Registry>,
     calls: Arc<Metrics>,
     problems: Gauge,
     exports: Gauge,
@@ -163,7 +174,7 @@ impl Gauges {
         let clusters = ClusterInfo::register(group);
         let expiry = ExpiryGauges::register(group);
         Self {
-            registry,
+            registry: Mutex::new(registry),
             calls,
             problems,
             exports,
@@ -188,6 +199,12 @@ impl Gauges {
             failovers,
             state,
         }
+    }
+
+    fn expose(&self, asked: &HeaderMap) -> Result<MetricsText, fmt::Error> {
+        let registry = self.registry.lock();
+        self.read();
+        expose(&registry, &self.calls, asked)
     }
 
     fn read(&self) {
@@ -239,9 +256,8 @@ impl Gauges {
 }
 
 async fn exposition(State(Exposition(gauges)): State<Exposition>, asked: HeaderMap) -> impl IntoResponse {
-    gauges.read();
-    let exposed = expose(&gauges.registry, &gauges.calls, &asked).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
-    exposed.map(|(content_type, text)| ([(header::CONTENT_TYPE, content_type)], text))
+    let response = gauges.calls.scrapes.respond(&asked, || gauges.expose(&asked)).await;
+    response.map(|response| response.map(Body::from_stream)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 /// Reports ready once the gateway's registry contains the federation. Losing the quorum later does not make the gateway

@@ -5,6 +5,7 @@
 
 mod expiring;
 pub mod exposition;
+pub mod scrape;
 
 use std::fmt::{self, Write};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use scrape::Scrapes;
 use tokio::time::Instant;
 
 use crate::observe::overloads::Overloads;
@@ -240,6 +242,8 @@ pub struct Metrics {
     pub unknown_keys: Arc<UnknownKeys>,
     /// The instances for which requests are shed.
     pub overloads: Arc<Overloads>,
+    /// The limit on concurrent scrapes.
+    pub scrapes: Scrapes,
     /// Requests and connections for each pair of workloads.
     pub(crate) pairs: Arc<Pairs>,
 }
@@ -287,6 +291,7 @@ impl Metrics {
             skip_notices: Arc::default(),
             unknown_keys: Arc::default(),
             overloads: Arc::default(),
+            scrapes: Scrapes::default(),
             pairs,
         };
         let registry = registry.sub_registry_with_prefix("isthmus");

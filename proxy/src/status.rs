@@ -12,10 +12,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use merged::ScrapePermit;
+use http_body::Frame;
 pub(crate) use merged::Scraper;
 pub use merged::{ApplicationMetrics, MERGED_PATH};
+use merged::{ScrapePermit, ScrapeResult};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -27,11 +29,13 @@ use tracing::debug;
 
 use crate::agent::AgentState;
 use crate::app_health::AppHealthChecks;
+use crate::http::body::{BodyError, IncomingBody, Made};
 use crate::http::server::Answering;
 use crate::http::{Body, RequestBody, h1};
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::metrics::exposition::expose;
+use crate::metrics::scrape::ScrapeBody;
 use crate::net::accept::accept_each;
 use crate::net::limits::{ConnectionLimit, ListenerLimits};
 use crate::net::socket::{BoxedStream, Prefixed};
@@ -134,10 +138,10 @@ impl StatusContext {
     async fn handle_request(&self, request: &Request<RequestBody>, scrape_permit: &ScrapePermit) -> Response<Body> {
         let path = request.uri().path();
         match (request.method(), path) {
-            (&Method::GET | &Method::HEAD, "/metrics") => self.metrics_response(request.headers(), |own| own),
+            (&Method::GET | &Method::HEAD, "/metrics") => self.metrics_response(request.headers(), None).await,
             (&Method::GET, MERGED_PATH) if let Some(scraper) = &self.scraper => {
                 let scraped = Box::pin(scraper.scrape(request.headers(), scrape_permit)).await;
-                self.metrics_response(&scraped.accept_headers(), |own| scraped.append_to(&own))
+                self.metrics_response(request.headers(), Some(scraped)).await
             }
             (&Method::GET | &Method::HEAD, "/readyz") => match self.unready() {
                 None => response(StatusCode::OK, TEXT, "ready\n".to_owned()),
@@ -152,9 +156,14 @@ impl StatusContext {
         }
     }
 
-    fn metrics_response(&self, asked: &HeaderMap, complete: impl FnOnce(String) -> String) -> Response<Body> {
-        match expose(&self.registry, &self.metrics, asked) {
-            Ok((content_type, own)) => response(StatusCode::OK, content_type, complete(own)),
+    /// Responds with the sidecar's metrics, followed by the `application`'s.
+    async fn metrics_response(&self, asked: &HeaderMap, application: Option<ScrapeResult>) -> Response<Body> {
+        let text = || match application {
+            Some(scraped) => Ok(scraped.append_to(expose(&self.registry, &self.metrics, &scraped.accept_headers())?)),
+            None => expose(&self.registry, &self.metrics, asked),
+        };
+        match self.metrics.scrapes.respond(asked, text).await {
+            Ok(answer) => answer.map(streamed_body),
             Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
         }
     }
@@ -167,6 +176,11 @@ impl StatusContext {
         }
         state.unready_reason(SystemTime::now()).or_else(|| self.istiod.as_ref()?.lacking())
     }
+}
+
+fn streamed_body(chunks: ScrapeBody) -> Body {
+    let frames = chunks.map_ok(Frame::data).map_err(|error| BodyError::Broken(error.into()));
+    Body::streamed(IncomingBody::Made(Made::new(Box::pin(frames), None)))
 }
 
 fn response(status: StatusCode, content_type: &'static str, text: String) -> Response<Body> {

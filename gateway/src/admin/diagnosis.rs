@@ -56,7 +56,7 @@ pub(super) async fn answer(
         "proxies": proxies(&state).await,
         "services": now.services(),
         "traffic": traffic(&state, false).await,
-        "metrics": metrics.text(),
+        "metrics": metrics.text(PART_BYTES_MAX),
     });
     let mut left_out = Vec::new();
     for (name, part) in diagnosis.as_object_mut().into_iter().flatten() {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use http_body_util::{BodyExt, Limited};
 use serde::Serialize;
@@ -12,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::app_health::get;
-use crate::metrics::exposition::OPENMETRICS;
+use crate::metrics::exposition::{MetricsText, OPENMETRICS};
 
 /// The path on the status port.
 pub const MERGED_PATH: &str = "/metrics/merged";
@@ -47,7 +48,7 @@ pub(super) type ScrapePermit = OnceLock<OwnedSemaphorePermit>;
 /// The result of one scrape.
 pub(super) struct ScrapeResult {
     /// The application's metrics, or `None` if the scrape failed.
-    text: Option<String>,
+    text: Option<Bytes>,
     is_openmetrics: bool,
 }
 
@@ -83,7 +84,8 @@ impl Scraper {
         }
         let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
         let body = Limited::new(body, METRICS_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
-        let text = String::from_utf8(body.to_bytes().into()).map_err(|error| error.to_string())?;
+        let text = body.to_bytes();
+        str::from_utf8(&text).map_err(|error| error.to_string())?;
         Ok(ScrapeResult { text: Some(text), is_openmetrics: kind.starts_with(OPENMETRICS) })
     }
 }
@@ -96,14 +98,13 @@ impl ScrapeResult {
     }
 
     /// Appends the application's metrics to the sidecar's.
-    pub(super) fn append_to(self, own: &str) -> String {
+    pub(super) fn append_to(&self, own: MetricsText) -> MetricsText {
         let name = "isthmus_application_metrics_up";
         let is_up = u8::from(self.text.is_some());
-        let own = own.trim_end_matches("# EOF\n");
-        let text = self.text.unwrap_or_default();
-        let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-        format!(
-            "{own}# HELP {name} Whether the application gave its metrics\n# TYPE {name} gauge\n{name} {is_up}\n{text}{end}"
-        )
+        let gauge =
+            format!("# HELP {name} Whether the application gave its metrics\n# TYPE {name} gauge\n{name} {is_up}\n");
+        let text = self.text.clone().unwrap_or_default();
+        let end = if text.is_empty() || text.ends_with(b"\n") { "" } else { "\n" };
+        own.ending_with([gauge.into(), text, end.into()])
     }
 }
