@@ -67,6 +67,14 @@ impl RateLimiter {
         let shared = |limit: &RateLimit| self.keys.hash_one(identity(limit));
         self.counts.lock().take(keys, shared, now)
     }
+
+    /// Removes the counters whose period is over.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        let mut counts = self.counts.lock();
+        counts.remove_expired(now);
+        counts.periods.values_mut().for_each(HashMap::shrink_to_fit);
+        counts.periods.shrink_to_fit();
+    }
 }
 
 impl RateCounters {
@@ -108,6 +116,12 @@ impl RateCounters {
         self.periods.values().map(HashMap::len).sum()
     }
 
+    fn remove_expired(&mut self, now: Instant) {
+        self.swept = Some(now);
+        self.periods.values_mut().for_each(|periods| periods.retain(|_, period| period.ends > now));
+        self.periods.retain(|_, periods| !periods.is_empty());
+    }
+
     /// Whether the table has room for `key`, if need be after an eviction from the largest namespace. This gives the
     /// fair shares of a `SharedLimit` one request at a time; that type divides a whole list at once.
     fn has_place(&mut self, namespace: &str, key: u64, now: Instant) -> bool {
@@ -115,9 +129,7 @@ impl RateCounters {
             return true;
         }
         if self.swept.is_none_or(|swept| now >= swept + SWEEP_EVERY) {
-            self.swept = Some(now);
-            self.periods.values_mut().for_each(|periods| periods.retain(|_, period| period.ends > now));
-            self.periods.retain(|_, periods| !periods.is_empty());
+            self.remove_expired(now);
         }
         if self.len() < COUNTS_MAX {
             return true;
@@ -194,5 +206,20 @@ mod tests {
         passed(&other, 2 * COUNTS_MAX as u64);
         assert_eq!([passed(&own, 1_000), passed(&own, 1_000)], [1_000, 0]);
         assert!(limiter.counts.lock().len() <= COUNTS_MAX + 1);
+    }
+
+    #[test]
+    fn a_sweep_frees_only_the_counters_whose_period_is_over() {
+        let limiter = RateLimiter::default();
+        let short = limit(1, Duration::from_secs(1));
+        let daily = limit(1, Duration::from_secs(86_400));
+        let start = Instant::now();
+        assert!((1..1_000).all(|key| limiter.take(&[(key, &short)], start).is_ok()));
+        assert_eq!(limiter.take(&[(0, &daily)], start), Ok(()));
+
+        let later = start + Duration::from_secs(300);
+        limiter.remove_expired(later);
+        assert!(limiter.counts.lock().periods["shop"].capacity() < 10);
+        assert!(limiter.take(&[(0, &daily)], later).is_err());
     }
 }

@@ -63,6 +63,8 @@ pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
         let now = Instant::now();
         plane.balancer.remove_unused(&view, now);
         plane.metrics.remove_expired(now);
+        plane.limiter.remove_expired(now);
+        plane.observer.examples.remove_expired(now);
     }
 }
 

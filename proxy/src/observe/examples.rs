@@ -133,6 +133,15 @@ impl Examples {
         examples.push(Example { hash, at: now, call });
     }
 
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        let mut table = self.table.lock();
+        table.examples.retain(|_, examples| {
+            examples.retain(|example| now < example.at + EXAMPLE_TTL);
+            !examples.is_empty()
+        });
+        table.examples.shrink_to_fit();
+    }
+
     pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
         let table = self.table.lock();
         // Go round-robin over the destinations, so that a truncated list includes each of them.
@@ -192,5 +201,8 @@ mod tests {
         }
         let kept = examples.table.lock().examples.values().flatten().count();
         assert_eq!((kept, paths(now).len()), (DESTINATIONS_MAX * EXAMPLES_PER_DESTINATION_MAX, LISTED_EXAMPLES_MAX));
+
+        examples.remove_expired(now + EXAMPLE_TTL);
+        assert_eq!(paths(now), ["/books/3"]);
     }
 }

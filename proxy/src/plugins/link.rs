@@ -25,6 +25,8 @@ pub(crate) trait Properties: Send + Sync {
     fn property(&self, path: &[u8]) -> Option<Bytes>;
 }
 
+/// The room for streams that a link keeps, so that ordinary traffic does not resize its table.
+const STREAM_SLOTS_MIN: usize = 256;
 /// The size of the length prefix of each message, in bytes.
 const LENGTH_LEN: usize = 4;
 /// The longest message from a plug-in, which can contain a body from its memory.
@@ -51,6 +53,15 @@ struct LinkStream {
 struct LinkStreams {
     by_number: HashMap<u32, LinkStream>,
     is_closed: bool,
+}
+
+impl LinkStreams {
+    /// Removes a stream, and releases the room that a burst has left.
+    fn remove(&mut self, number: u32) -> Option<LinkStream> {
+        let removed = self.by_number.remove(&number);
+        self.by_number.shrink_to(STREAM_SLOTS_MIN.max(4 * self.by_number.len()));
+        removed
+    }
 }
 
 /// The link to one process. The process exits when the link is dropped.
@@ -104,7 +115,7 @@ impl PluginLink {
 
     /// Unregisters a request, and notifies the plug-in unless it has already seen the end (`is_over`).
     pub(crate) fn end(&self, number: u32, is_over: bool) {
-        let ended = self.streams.lock().by_number.remove(&number);
+        let ended = self.streams.lock().remove(number);
         // The stream is dropped outside the lock, because it may hold the last reference to a connection.
         drop(ended);
         if !is_over {

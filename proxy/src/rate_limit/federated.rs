@@ -94,6 +94,9 @@ impl FederatedLimits {
         let mut counts = self.0.counts.lock();
         let usages = counts.iter_mut().filter_map(|(key, count)| Some((*key, count.usage_report(now)?))).collect();
         counts.retain(|_, count| !count.is_over());
+        let needed = 2 * counts.len();
+        counts.shrink_to(needed);
+
         let next = (!counts.is_empty()).then(|| Instant::now() + REPORT_INTERVAL);
         *self.0.next.lock() = next;
         usages
