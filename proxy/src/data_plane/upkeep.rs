@@ -34,6 +34,7 @@ pub(super) async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>,
         let deleted = deleted_services(&before, &after);
         if !deleted.is_empty() {
             plane.balancer.forget_services(&deleted);
+            plane.limiters.forget_services(&deleted);
             plane.metrics.pairs.mark_deleted(&deleted);
         }
         before = after;
@@ -73,6 +74,8 @@ mod tests {
     use std::collections::HashSet;
 
     use isthmus_identity::tls::LiveIdentity;
+    use isthmus_model::decision::overload::Arrival;
+    use isthmus_model::service::ConcurrencyLimit;
     use prometheus_client::registry::Registry;
     use tokio::task::yield_now;
 
@@ -137,5 +140,28 @@ mod tests {
         assert_eq!(caller.series_of_service(), 3);
         sleep(4 * SWEEP_INTERVAL).await;
         assert_eq!(caller.series_of_service(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overload_series_stay_while_idle_and_leave_with_their_service() {
+        let caller = Caller::start().await;
+        let others = caller.series_of_service();
+        let request = || {
+            let limiter =
+                caller.plane.limiters().for_instance(([10, 0, 0, 1], PORT).into(), ConcurrencyLimit::Adaptive);
+            limiter.expect("a limiter").enter(&service(1).name, Arrival::default(), Some);
+        };
+        request();
+        let all = caller.series_of_service();
+        assert!(all > others);
+        sleep(2 * SERIES_TTL).await;
+        assert_eq!(caller.series_of_service(), all, "an autoscaler needs them");
+
+        caller.publish(view_of([])).await;
+        assert_eq!(caller.series_of_service(), others);
+
+        caller.publish(view_of([service(1)])).await;
+        request();
+        assert_eq!(caller.series_of_service(), all, "the service is back");
     }
 }

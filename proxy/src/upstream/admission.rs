@@ -83,6 +83,20 @@ impl Limiters {
         table.limiters.entry(key).or_insert_with(|| Arc::new(limiter)).clone()
     }
 
+    /// Removes the rates and series of deleted services. An overloaded instance still publishes its rates, which
+    /// therefore stay until its limiter is dropped.
+    pub(crate) fn forget_services(&self, deleted: &BTreeSet<ServiceName>) {
+        for limiter in self.table.read().limiters.values() {
+            let mut state = limiter.state.lock();
+            if !state.is_ticking {
+                state.rates.retain(|service, _| !deleted.contains(service));
+            }
+        }
+        for service in deleted {
+            self.overloads.end_service(service);
+        }
+    }
+
     /// Drops the idle limiters, and the series of the services that have no other.
     fn drop_idle(&self, limiters: &mut BTreeMap<LimiterKey, Arc<InstanceLimiter>>, now: f64) {
         let mut kept = BTreeSet::new();
