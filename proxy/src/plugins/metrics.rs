@@ -33,6 +33,20 @@ struct MetricValue {
     buckets: [u64; BOUNDS.len() + 1],
 }
 
+impl MetricTable {
+    /// Removes a plug-in's series if none of its IDs has that name. A new version numbers its metrics anew.
+    fn remove_unless_defined(&mut self, plugin: &NamespacedName, name: &str) {
+        if self.names.iter().any(|((of, _), known)| of == plugin && known == name) {
+            return;
+        }
+        let Some((_, values)) = self.metrics.get_mut(name) else { return };
+        values.remove(plugin);
+        if values.is_empty() {
+            self.metrics.remove(name);
+        }
+    }
+}
+
 impl PluginMetrics {
     /// Applies a plug-in's update to one of its metrics.
     pub(super) fn take(&self, plugin: &NamespacedName, metric: Metric) {
@@ -45,7 +59,9 @@ impl PluginMetrics {
             let (defined, values) = metrics.entry(name.clone()).or_insert_with(|| (kind, BTreeMap::new()));
             if *defined == kind {
                 values.entry(plugin.clone()).or_default();
-                names.insert(key, name);
+                if let Some(former) = names.insert(key, name) {
+                    known.remove_unless_defined(plugin, &former);
+                }
             } else {
                 tracing::warn!(%plugin, name, "another plug-in has a metric of this name and another type: this one is not shown");
             }
@@ -63,6 +79,7 @@ impl PluginMetrics {
     pub(super) fn forget(&self, plugin: &NamespacedName) {
         let mut known = self.0.lock();
         known.names.retain(|(of, _), _| of != plugin);
+        known.names.shrink_to_fit();
         known.metrics.retain(|_, (_, values)| {
             values.remove(plugin);
             !values.is_empty()
@@ -155,5 +172,30 @@ mod tests {
         let mut text = String::new();
         metrics.write(&mut text).expect("text");
         assert_eq!(text.lines().count(), 3);
+    }
+
+    #[test]
+    fn a_new_version_replaces_the_series_that_it_renames_and_continues_the_others() {
+        let metrics = PluginMetrics::default();
+        let plugin = NamespacedName { namespace: "shop".parse().expect("valid"), name: "a".to_owned() };
+        let take = |metric, name: &str| {
+            metrics.take(
+                &plugin,
+                Metric { metric, name: name.to_owned(), r#type: MetricType::Histogram.into(), value: 1 },
+            );
+        };
+        for version in 1..=10 {
+            take(1, "steady");
+            take(1, "");
+            take(2, &format!("of_version_{version}"));
+        }
+
+        let mut text = String::new();
+        metrics.write(&mut text).expect("text");
+        assert_eq!(text.matches("# TYPE").count(), 2, "{text}");
+        assert!(
+            text.contains("steady_count{plugin=\"shop/a\"} 10\n") && text.contains("of_version_10_count"),
+            "{text}"
+        );
     }
 }
