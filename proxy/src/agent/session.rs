@@ -89,6 +89,8 @@ pub(super) async fn run(
     let site = check_welcome(agent, &welcome)?;
     agent.on_attached(gateway);
     agent.views.reset_for_stream(site);
+    let published = agent.published.borrow().clone();
+    agent.questions.remove_absent(&published, Instant::now());
     let waiting = agent.questions.encode_all().into_iter().map(from_sidecar::Message::Ask).collect();
     let hold_back = Instant::now() + HOLD_BACK_MAX;
     let mut session = AgentSession {
@@ -264,8 +266,10 @@ impl AgentSession<'_> {
     }
 
     fn send_subscriptions(&mut self, lookup_keys: Vec<LookupKey>) {
-        let new: Vec<LookupKey> =
-            lookup_keys.into_iter().filter(|question| self.agent.questions.subscribe(question.clone())).collect();
+        let new: Vec<LookupKey> = lookup_keys
+            .into_iter()
+            .filter(|question| self.agent.questions.subscribe(question.clone(), Instant::now()))
+            .collect();
         let message: Ask = encode_subscriptions(new.iter());
         if message != Ask::default() {
             self.waiting.push_back(from_sidecar::Message::Ask(message));

@@ -4,8 +4,9 @@
 //! the first views of a stream are held back until they cover every subscription, or until a timeout.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use isthmus_identity::TrustBundle;
 use isthmus_model::decision::plan::LookupKey;
@@ -15,6 +16,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_wire::control::{self, Ask};
 use isthmus_wire::view::{self, QUESTIONS_PER_SIDECAR_MAX};
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::connect::AgentSessionError;
@@ -128,35 +130,57 @@ impl ViewTracker {
 /// enough that [`QUESTIONS_PER_SIDECAR_MAX`] of them fit in a few dozen messages.
 pub const QUESTIONS_PER_ASK: usize = 256;
 
+/// The age from which a subscription to an absent service or address is not resent on a new stream. A call that still
+/// needs it costs one more lookup.
+const ABSENT_QUESTION_TTL: Duration = Duration::from_secs(24 * 3600);
+
 /// The sidecar's subscriptions: the [`QUESTIONS_PER_SIDECAR_MAX`] most recent lookups of services and addresses.
 #[derive(Debug, Default)]
 pub struct Questions {
     by_question: HashMap<LookupKey, u64>,
-    by_age: BTreeMap<u64, LookupKey>,
+    /// The subscriptions, oldest first, each with the time of its last lookup.
+    by_age: BTreeMap<u64, (LookupKey, Instant)>,
     next: u64,
 }
 
 impl Questions {
     /// Adds a subscription, or makes it the newest, and evicts the oldest if there are too many. Returns whether it is
     /// new.
-    pub fn subscribe(&mut self, lookup_key: LookupKey) -> bool {
+    pub fn subscribe(&mut self, lookup_key: LookupKey, now: Instant) -> bool {
         let known = self.by_question.insert(lookup_key.clone(), self.next);
         if let Some(age) = known {
             self.by_age.remove(&age);
         }
-        self.by_age.insert(self.next, lookup_key);
+        self.by_age.insert(self.next, (lookup_key, now));
         self.next += 1;
         if self.by_age.len() > QUESTIONS_PER_SIDECAR_MAX
-            && let Some((_, oldest)) = self.by_age.pop_first()
+            && let Some((_, (oldest, _))) = self.by_age.pop_first()
         {
             self.by_question.remove(&oldest);
         }
         known.is_none()
     }
 
+    /// Drops the old subscriptions that `view` lists as absent, such as those to deleted services. The protocol cannot
+    /// unsubscribe, so this is only of use before a new stream.
+    pub(super) fn remove_absent(&mut self, view: &View, now: Instant) {
+        let Coverage::Partial { absent, absent_addresses } = &view.coverage else { return };
+        let instances = instance_addresses(view);
+        self.by_age.retain(|_, (question, asked_at)| {
+            let is_absent = match &*question {
+                LookupKey::Service(name) => absent.contains(name),
+                // The address of an instance is absent too, but its subscription brings the instance's services.
+                LookupKey::Address(address) => absent_addresses.contains(address) && !instances.contains(address),
+            };
+            !is_absent || now < *asked_at + ABSENT_QUESTION_TTL
+        });
+        self.by_question.retain(|_, age| self.by_age.contains_key(age));
+        self.by_question.shrink_to_fit();
+    }
+
     /// Encodes all subscriptions as messages, newest first, because those are likely to be needed next.
     pub fn encode_all(&self) -> Vec<Ask> {
-        let newest_first: Vec<&LookupKey> = self.by_age.values().rev().collect();
+        let newest_first: Vec<&LookupKey> = self.by_age.values().rev().map(|(question, _)| question).collect();
         newest_first.chunks(QUESTIONS_PER_ASK).map(|chunk| encode_subscriptions(chunk.iter().copied())).collect()
     }
 
@@ -168,6 +192,18 @@ impl Questions {
             LookupKey::Address(address) => view.vips.contains_key(address) || absent_addresses.contains(address),
         })
     }
+}
+
+/// Returns the addresses of the view's local instances, and of the instances of its headless services.
+fn instance_addresses(view: &View) -> HashSet<IpAddr> {
+    let mut addresses = HashSet::new();
+    for service in view.services.values() {
+        addresses.extend(service.endpoints.iter().map(|endpoint| endpoint.address));
+        for instances in service.headless.iter().flat_map(|clusters| clusters.values()) {
+            addresses.extend(instances.iter().map(|instance| instance.address));
+        }
+    }
+    addresses
 }
 
 /// Encodes subscriptions as one message.
@@ -191,6 +227,7 @@ mod tests {
     use isthmus_model::decision::plan::LookupKey;
 
     use super::*;
+    use crate::upstream::balance::tests::{service, view_of};
 
     fn site() -> Site {
         Site {
@@ -234,14 +271,14 @@ mod tests {
     fn a_new_streams_view_is_held_back_until_it_covers_the_subscriptions() {
         let mut views = ViewTracker::new(site());
         let mut questions = Questions::default();
-        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
+        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")), Instant::now());
         assert_eq!(views.view_to_publish(&questions, true), None, "nothing without roots");
         views.apply_update(roots(1)).expect("valid");
         assert_eq!(views.view_to_publish(&questions, false), None);
         assert!(views.holding());
         views.apply_update(absent("shop/reviews")).expect("valid");
         assert!(views.view_to_publish(&questions, false).is_some());
-        questions.subscribe(LookupKey::Service("shop/ratings".parse().expect("valid")));
+        questions.subscribe(LookupKey::Service("shop/ratings".parse().expect("valid")), Instant::now());
         views.apply_update(roots(3)).expect("valid");
         assert!(views.view_to_publish(&questions, false).is_some(), "new questions hold nothing back");
     }
@@ -250,7 +287,7 @@ mod tests {
     fn an_incomplete_view_is_published_after_the_time_limit() {
         let mut views = ViewTracker::new(site());
         let mut questions = Questions::default();
-        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
+        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")), Instant::now());
         views.apply_update(roots(1)).expect("valid");
         assert!(views.view_to_publish(&questions, true).is_some());
         assert!(!views.holding());
@@ -296,11 +333,11 @@ mod tests {
     #[test]
     fn subscriptions_are_deduplicated_and_evicted_least_recent_first() {
         let mut questions = Questions::default();
-        assert!(questions.subscribe(question(0)));
-        assert!(questions.subscribe(LookupKey::Address([10, 0, 0, 1].into())));
-        assert!(!questions.subscribe(question(0)), "known");
+        assert!(questions.subscribe(question(0), Instant::now()));
+        assert!(questions.subscribe(LookupKey::Address([10, 0, 0, 1].into()), Instant::now()));
+        assert!(!questions.subscribe(question(0), Instant::now()), "known");
         for number in 1..QUESTIONS_PER_SIDECAR_MAX {
-            assert!(questions.subscribe(question(number)));
+            assert!(questions.subscribe(question(number), Instant::now()));
         }
         let asks = questions.encode_all();
         let asked: usize = asks.iter().map(|ask| ask.services.len() + ask.addresses.len()).sum();
@@ -309,5 +346,33 @@ mod tests {
         assert!(asks.iter().all(|ask| ask.addresses.is_empty()), "the oldest is gone");
         let last = asks.last().expect("some");
         assert_eq!(last.services.last().map(String::as_str), Some("shop/s0"), "asked again, so not the oldest");
+    }
+
+    #[test]
+    fn only_old_subscriptions_to_absent_services_and_addresses_are_dropped() {
+        let start = Instant::now();
+        let later = start + ABSENT_QUESTION_TTL;
+        let mut view = view_of([service(1)]);
+        view.coverage = Coverage::Partial {
+            absent: ["shop/s0", "shop/s1"].map(|name| name.parse().expect("valid")).into(),
+            absent_addresses: [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from).into(),
+        };
+        let cases = [
+            (question(0), start, false, "deleted"),
+            (question(1), later, true, "absent, but asked for lately"),
+            (question(2), start, true, "not answered yet"),
+            (LookupKey::Service(service(1).name.clone()), start, true, "present"),
+            (LookupKey::Address([10, 0, 0, 1].into()), start, true, "an instance"),
+            (LookupKey::Address([10, 0, 0, 2].into()), start, false, "a former instance"),
+        ];
+        let mut questions = Questions::default();
+        for (question, asked_at, ..) in &cases {
+            questions.subscribe(question.clone(), *asked_at);
+        }
+
+        questions.remove_absent(&view, later);
+        for (question, _, is_kept, case) in cases {
+            assert_eq!(!questions.subscribe(question, later), is_kept, "{case}");
+        }
     }
 }
