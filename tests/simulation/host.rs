@@ -15,7 +15,7 @@ use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::simulation::SimulatedDisk;
 use isthmus_federation::store::Disk;
-use isthmus_federation::{Handle, LocalReplica, RegistryStatus, ReplicaOptions, exports, serve};
+use isthmus_federation::{Handle, LocalReplica, RegistryStatus, ReplicaOptions, addresses, exports, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, RootAuthority};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
@@ -39,6 +39,8 @@ use crate::setting::{EventLog, Setting};
 /// The default join timeouts of a gateway.
 pub(crate) const PATIENCE: JoinTimeouts =
     JoinTimeouts { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
+/// The smallest range for which addresses are released in time.
+const VIP_RANGE: &str = "10.11.0.0/24";
 const PORT: u16 = 15_443;
 /// A lost voter is replaced soon, so that runs exercise the replacement.
 const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(30) };
@@ -256,17 +258,16 @@ impl Host {
         }
         let catalog = self.catalog.as_ref().map(watch::Sender::subscribe);
         let view = catalog.map(|catalog| self.publish(handle, member.node, catalog, &tasks, &stop));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(log_status(
-            self.machine,
-            handle.clone(),
-            self.setting.events.clone(),
-        )));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(note_revisions(handle.clone(), self.seen.clone())));
+        if self.setting.records_history {
+            let logging = log_status(self.machine, handle.clone(), self.setting.events.clone());
+            tasks.spawn(stop.clone().run_until_cancelled_owned(logging));
+            tasks.spawn(stop.clone().run_until_cancelled_owned(note_revisions(handle.clone(), self.seen.clone())));
+        }
         self.door.set(Some((handle.clone(), stop.clone())));
         self.life = Some(Life { replica, view, disk, tasks, stop });
     }
 
-    /// Starts the tasks that sync its cluster's exports and publish its view.
+    /// Starts the tasks that sync its cluster's exports, release addresses, and publish its view.
     fn publish(
         &self,
         handle: &Handle,
@@ -278,6 +279,7 @@ impl Host {
         let peers = self.peers.subscribe();
         let health = self.health.subscribe();
         tasks.spawn(exports::sync(handle.clone(), node, catalog.clone(), peers.clone(), stop.clone()));
+        tasks.spawn(addresses::keep_free(handle.clone(), stop.clone()));
         let site =
             Site { federation: federation(), cluster: self.name.cluster.clone(), locality: self.name.locality.clone() };
         let registry = handle.registry();
@@ -285,7 +287,7 @@ impl Host {
         publish::start(
             ViewInputs {
                 site: site.into(),
-                vip_range: None,
+                vip_range: Some(VIP_RANGE.parse().expect("valid")),
                 ingress: None,
                 pod_networks: Default::default(),
                 has_flat_network: false,

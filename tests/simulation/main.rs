@@ -5,6 +5,7 @@
 
 #![allow(clippy::panic)]
 
+mod addresses;
 mod clients;
 mod faults;
 mod host;

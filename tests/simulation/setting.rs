@@ -71,6 +71,8 @@ pub(crate) struct Setting {
     pub(crate) entries_per_snapshot: NonZeroU64,
     /// Whether gateways renew their certificates, and apply their registry's trusted roots and denied keys.
     pub(crate) follows_trust: bool,
+    /// Whether hosts record their roles and revisions. These records grow with the length of a run.
+    pub(crate) records_history: bool,
 }
 
 /// So few that a gateway which was away for some seconds needs a snapshot.
@@ -86,6 +88,7 @@ impl Setting {
             events: EventLog::begin(noon),
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
             follows_trust: false,
+            records_history: true,
         }
     }
 }

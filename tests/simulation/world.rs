@@ -13,6 +13,8 @@ use isthmus_model::service::Export;
 use isthmus_tests::wan::{Shape, VirtualWan};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::host::{Host, PATIENCE, address};
@@ -31,22 +33,38 @@ pub(crate) struct World {
 
 /// Runs `life` in a new world, in which all randomness derives from `seed`.
 pub(crate) fn simulate<T>(seed: u64, life: impl AsyncFnOnce(&mut World) -> T) -> T {
+    runtime(seed).block_on(async { life(&mut World::new(seed)).await })
+}
+
+/// Returns a runtime with a paused clock, and seeds this thread.
+pub(crate) fn runtime(seed: u64) -> Runtime {
     seed_this_thread(seed);
     clock::SIMULATED_OFFSET.set(Duration::ZERO);
-    let runtime = tokio::runtime::Builder::new_current_thread()
+    tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()))
         .build()
-        .expect("a runtime");
-    runtime.block_on(async {
-        let setting = Setting::new(VirtualWan::new(seed));
-        let mut world = World { setting, hosts: Vec::new(), chance: StdRng::seed_from_u64(seed) };
-        life(&mut world).await
-    })
+        .expect("a runtime")
 }
 
 impl World {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { setting: Setting::new(VirtualWan::new(seed)), hosts: Vec::new(), chance: StdRng::seed_from_u64(seed) }
+    }
+
+    /// Founds a federation whose changes are signed, and whose gateways export their catalogs and publish views.
+    pub(crate) async fn found_with_catalogs(&mut self, count: usize) {
+        self.found(count).await;
+        self.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
+        for host in &mut self.hosts {
+            // The host publishes a view after its next start.
+            host.catalog = Some(watch::Sender::default());
+            host.crash(usize::MAX).await;
+            host.start().await;
+        }
+    }
+
     /// Founds a federation of `count` clusters with one gateway each, in three regions.
     pub(crate) async fn found(&mut self, count: usize) {
         for machine in 0..count {

@@ -10,6 +10,7 @@ mod reservation;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
@@ -27,6 +28,12 @@ pub const VIP_COUNT_MAX: u32 = 65_534;
 pub struct VipNumber(u32);
 
 impl VipNumber {
+    /// Whether a /24, the smallest useful range, has an address with this number.
+    #[must_use]
+    pub fn fits_smallest_range(self) -> bool {
+        self.0 + 1 < RANGES[0]
+    }
+
     /// The address with this number in `range`; `None` when the range is too small (its last address,
     /// the broadcast address of an IPv4 subnet, stays unused).
     #[must_use]
@@ -59,7 +66,12 @@ pub struct VipTable {
 /// other clusters however many services it exports.
 const RANGES: [u32; 8] = [1 << 8, 1 << 9, 1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15];
 
-/// The numbers that one cluster's exports have taken.
+/// Numbers are scarce once a cluster can get fewer than this many more of a /24. They serve new exports while a release
+/// is being committed.
+const HEADROOM: usize = 64;
+
+/// The numbers that one cluster's exports have taken. Those of withdrawn services count until they are released:
+/// otherwise one cluster could fill a range by withdrawing and exporting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ClusterVips {
     numbers: OrdSet<VipNumber>,
@@ -104,6 +116,8 @@ struct Retired {
     turns: OrdMap<ServiceName, u64>,
     /// The queue position of the next withdrawn service.
     next: u64,
+    /// Shared by the tables whose positions are comparable. Reading a stored table numbers them anew.
+    numbering: Arc<()>,
 }
 
 impl Retired {
@@ -269,6 +283,23 @@ impl VipTable {
         self.retired.in_turn.values()
     }
 
+    /// Whether `service` is withdrawn in both tables, and has certainly not been exported between them.
+    #[must_use]
+    pub fn has_stayed_retired(&self, earlier: &Self, service: &ServiceName) -> bool {
+        let turn = self.retired.turns.get(service);
+        Arc::ptr_eq(&self.retired.numbering, &earlier.retired.numbering)
+            && turn.is_some()
+            && turn == earlier.retired.turns.get(service)
+    }
+
+    /// Whether a /24, or some cluster's quota of it, is nearly used up.
+    #[must_use]
+    pub fn is_scarce(&self) -> bool {
+        let size = RANGES[0] as usize;
+        // The first and the last address are not assigned.
+        self.len() + HEADROOM > size - 2 || self.held.values().any(|held| held.numbers.len() + HEADROOM > size / 4 * 3)
+    }
+
     /// Whether the table uses fields that were added in protocol 4.
     #[must_use]
     pub fn needs_protocol_4(&self) -> bool {
@@ -385,5 +416,23 @@ mod tests {
         assert_eq!(VipNumber(255).address(&range), None);
         assert!(VipNumber(VIP_COUNT_MAX).address(&"fd00::/64".parse().expect("valid")).is_some());
         assert_eq!(VipNumber(1).address(&"10.0.0.1/32".parse().expect("valid")), None);
+    }
+
+    #[test]
+    fn a_stored_table_does_not_prove_that_a_service_stayed_withdrawn() {
+        let mut earlier = VipTable::default();
+        earlier.assign(&service(1));
+        assert!(!earlier.has_stayed_retired(&earlier, &service(1)), "it is exported");
+        earlier.retire(&service(1));
+        let mut table = earlier.clone();
+        table.assign(&service(2));
+        assert!(table.has_stayed_retired(&earlier, &service(1)));
+
+        table.assign(&service(1));
+        table.retire(&service(1));
+        let written = serde_json::to_value(&table).expect("serializable");
+        let stored: VipTable = serde_json::from_value(written).expect("its own form");
+        assert!(!table.has_stayed_retired(&earlier, &service(1)));
+        assert!(!stored.has_stayed_retired(&earlier, &service(1)));
     }
 }
