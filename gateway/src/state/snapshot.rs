@@ -1,5 +1,6 @@
 //! The admin API's responses, computed from a snapshot of the watched state. Pure: the snapshot includes the time.
 
+mod addresses;
 mod availability;
 mod certificates;
 mod clusters;
@@ -248,6 +249,7 @@ impl GatewaySnapshot {
             .chain(refused)
             .chain(self.machine_problems())
             .chain(ports::port_problems(self.exhausted_ports, &self.sidecars_without_ports))
+            .chain(self.missing_addresses())
             .chain(empty)
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {
