@@ -7,6 +7,7 @@
 
 mod addresses;
 mod clients;
+mod denied_keys;
 mod faults;
 mod host;
 mod hour;

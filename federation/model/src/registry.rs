@@ -128,6 +128,9 @@ pub struct Registry {
     withdrawn: OrdMap<ClusterName, OrdMap<TokenId, UnixMillis>>,
     /// The deny list of keys.
     denied: OrdMap<Digest, Denied>,
+    /// Whether [`Command::ForgetExpiredKeys`] was ever applied, so that the log may contain it. Since protocol 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_forgotten_keys: bool,
     /// The keys that are about to be denied. Since protocol 6.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     retiring: OrdMap<Digest, removal::RetiringKey>,
@@ -358,6 +361,7 @@ impl Registry {
                 self.remove_single_gateways(origin, nodes, Duration::from_secs(*grace_secs), at)
             }
             Command::DenyRetired => Ok(self.deny_retired_keys(None, at)),
+            Command::ForgetExpiredKeys => Ok(self.forget_expired_keys(at)),
             Command::Readmit { request } => self.readmit(origin, request, at),
             Command::SkipGuests { root, nodes, succession } => {
                 self.skip_guests_in_rotation(origin, root, nodes, succession.as_ref(), at)

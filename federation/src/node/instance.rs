@@ -192,6 +192,7 @@ impl RaftInstance {
         self.spawn(records::persist_lineage(context.data.clone(), context.registry.subscribe()));
         self.spawn(records::record_rollback(context.data.clone(), self.lineage().clone(), rolled_back));
         self.spawn(records::deny_retired_keys(context.clone(), self.proposer.clone()));
+        self.spawn(records::forget_expired_keys(context.clone(), self.proposer.clone()));
         self.spawn(records::propose_addresses(context.clone(), self.proposer.clone()));
     }
 

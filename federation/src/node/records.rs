@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::departure::DENIED_BY_ITSELF_MAX;
 use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -19,6 +20,8 @@ use crate::raft::propose::{ProposeError, Proposer};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after the registry refuses an address. Each attempt adds an entry to the Raft log.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How often a long deny list is searched for expired keys. They were denied for months.
+const KEY_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Waits until a rollback of the data directory is detected, and persists that fact so that it survives a restart.
 pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled_back: RolledBack) {
@@ -111,6 +114,22 @@ pub(super) async fn deny_retired_keys(context: Arc<NodeContext>, proposer: Propo
             tracing::warn!(%error, "denying the key of a removed gateway failed; retrying");
         }
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// While this gateway is the leader, proposes dropping expired keys from the deny list when they hold a cluster at its
+/// limit. It does not do so earlier, because that would prevent a rollback to version 0.4.0.
+pub(super) async fn forget_expired_keys(context: Arc<NodeContext>, proposer: Proposer) {
+    let mut registry = context.registry.subscribe();
+    while registry.wait_for(|registry| registry.denied().len() >= DENIED_BY_ITSELF_MAX).await.is_ok() {
+        let leads = context.status.borrow().leader == Some(context.node);
+        if leads
+            && context.committed_registry().is_limited_by_expired_keys(context.options.clocks.local_time())
+            && let Err(error) = proposer.propose(Command::ForgetExpiredKeys).await
+        {
+            tracing::warn!(%error, "dropping expired keys from the deny list failed; retrying");
+        }
+        sleep(KEY_EXPIRY_INTERVAL).await;
     }
 }
 

@@ -407,9 +407,10 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
         Command::RedeemToken { secret_hash, .. } if !sha256(token_secret).constant_time_eq(secret_hash) => {
             Err(Status::permission_denied("a token is redeemed with its secret"))
         }
-        Command::ReleaseAddresses { .. } | Command::RequireSignatures | Command::DenyRetired => {
-            Err(Status::permission_denied("only the registry's leader does this"))
-        }
+        Command::ReleaseAddresses { .. }
+        | Command::RequireSignatures
+        | Command::DenyRetired
+        | Command::ForgetExpiredKeys => Err(Status::permission_denied("only the registry's leader does this")),
         _ => Ok(()),
     }
 }

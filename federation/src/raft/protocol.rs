@@ -10,7 +10,7 @@
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
-//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness, the registry's revision and other gateways' versions in health reports; copies of a sibling's state |
+//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness, the registry's revision and other gateways' versions in health reports; copies of a sibling's state; dropping expired keys from the deny list |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`])
 //! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully
@@ -46,6 +46,8 @@ pub const LATEST: u32 = 7;
 pub(crate) const PORTABLE_AFFINITY: u32 = 7;
 /// The protocol whose gateways accept takeovers and returns that a root on P-384 has signed.
 pub const P384_ROOTS: u32 = 7;
+/// The protocol that lets the leader drop expired keys from the deny list.
+const KEY_EXPIRY: u32 = 7;
 /// The protocol version that added per-cluster terms (`SetTerms`), and [further commands](Command::needs_protocol_6).
 pub const TERMS: u32 = 6;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
@@ -150,6 +152,7 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn required_protocol(command: &Command) -> u32 {
     match command {
+        Command::ForgetExpiredKeys => KEY_EXPIRY,
         Command::SetTerms { .. }
         | Command::SkipGuests { .. }
         | Command::Readmit { .. }
@@ -204,6 +207,9 @@ fn needs_roles(grant: &Grant) -> bool {
 /// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.
 #[must_use]
 pub fn in_use(registry: &Registry) -> u32 {
+    if registry.needs_protocol_7() {
+        return KEY_EXPIRY;
+    }
     if registry.terms().is_some() {
         return TERMS;
     }
@@ -380,6 +386,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use isthmus_model::fixture;
+    use isthmus_model::registry::command::RegistryEntry;
 
     use super::*;
 
@@ -431,5 +438,24 @@ mod tests {
         assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));
         protocols.forget_version_range(3);
         assert_eq!(refused(next), None, "it spoke the protocol when it was last heard");
+    }
+
+    #[test]
+    fn expired_keys_are_forgotten_only_among_gateways_of_protocol_7() {
+        let nodes = BTreeMap::from([(2, RaftPeer::from(&fixture::member("c2", "r1", 1)))]);
+        let membership = Membership::new(vec![BTreeSet::from([2])], nodes);
+        let protocols = Protocols::new(watch::Sender::default().subscribe(), PeerProtocols::default());
+        for (latest, is_written) in [(6, false), (7, true)] {
+            protocols.record_range(2, spoken(EARLIEST, latest));
+            assert_eq!(protocols.check_command(&Command::ForgetExpiredKeys, 1, &membership).is_ok(), is_written);
+        }
+
+        let found = fixture::found("acme.mesh".parse().expect("valid"), fixture::introduction("c1", "gw-1", "r1", 1));
+        let mut registry = Registry::default();
+        for (command, admits_protocol_6) in [(found, true), (Command::ForgetExpiredKeys, false)] {
+            let entry = RegistryEntry::new("c1".parse().expect("valid"), Default::default(), command);
+            registry.apply(&entry).expect("accepted");
+            assert_eq!(check_newcomer(&registry, &spoken(EARLIEST, 6), "c3/gw-1").is_ok(), admits_protocol_6);
+        }
     }
 }

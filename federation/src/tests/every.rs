@@ -57,6 +57,7 @@ fn kind(command: &Command) -> usize {
         | Command::SetTerms { .. }
         | Command::RemoveGateways { .. }
         | Command::DenyRetired
+        | Command::ForgetExpiredKeys
         | Command::Readmit { .. }
         | Command::SkipGuests { .. }
         | Command::Declare { .. }

@@ -276,6 +276,8 @@ pub enum Command {
     },
     /// Denies the keys whose grace period is over. Since protocol 6.
     DenyRetired,
+    /// Drops the denied keys whose certificates have all expired. Since protocol 7.
+    ForgetExpiredKeys,
     /// Requests new certificates on behalf of a gateway that cannot request them itself. Since protocol 6.
     Readmit {
         /// The gateway's readmission request.

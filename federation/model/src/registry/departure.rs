@@ -1,7 +1,7 @@
 //! Leaving and fencing. The keys of a departed cluster stay denied until their last certificate expires, so
 //! that none of its gateways can return with old data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -299,6 +299,28 @@ impl Registry {
             return Ok(());
         }
         Err(limit_reached("denied keys per cluster", DENIED_BY_ITSELF_MAX))
+    }
+
+    /// Whether some cluster has reached [`DENIED_BY_ITSELF_MAX`], and has keys that need not be denied at `now`. Expired
+    /// keys otherwise leave only when another key is denied, which that cluster cannot cause.
+    #[must_use]
+    pub fn is_limited_by_expired_keys(&self, now: UnixMillis) -> bool {
+        let expired = self.denied.values().filter(|denied| denied.until <= now);
+        let clusters: BTreeSet<&ClusterName> = expired.map(|denied| &denied.cluster).collect();
+        clusters.into_iter().any(|cluster| self.check_denied_by_itself(cluster).is_err())
+    }
+
+    /// Whether a gateway needs protocol 7 to read this registry.
+    #[must_use]
+    pub fn needs_protocol_7(&self) -> bool {
+        self.has_forgotten_keys
+    }
+
+    pub(super) fn forget_expired_keys(&mut self, at: UnixMillis) -> Outcome {
+        let before = self.denied.len();
+        retain(&mut self.denied, |denied| denied.until > at);
+        let is_repeated = std::mem::replace(&mut self.has_forgotten_keys, true);
+        if is_repeated && self.denied.len() == before { Outcome::Unchanged } else { Outcome::Changed }
     }
 
     /// Denies a key. The list is full only if clusters fill it deliberately; the cluster with the most entries then

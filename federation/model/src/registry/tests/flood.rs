@@ -2,6 +2,17 @@
 
 use super::*;
 
+/// A request of `us-west` for new keys, which has those of its previous request denied.
+fn ask(number: usize) -> Command {
+    let key = |role: u8| {
+        let mut digest = Digest([role; 32]);
+        digest.0[..8].copy_from_slice(&number.to_be_bytes());
+        digest
+    };
+    let requests = node::Requests { gateway_key: key(0xf0), authority_key: key(0xf1), ..requests(9) };
+    Command::RequestCertificates { node: 2, requests }
+}
+
 #[test]
 fn audit_flood_from_one_cluster_evicts_no_records_of_others() {
     let mut fed = Federated::of_two();
@@ -36,15 +47,6 @@ fn repeated_certificate_requests_cannot_evict_other_clusters_denied_keys() {
     fed.changes("us-east", Command::Fence { cluster: cluster("eu-central"), why: String::new() });
     assert!(fed.registry.nodes().get(&stolen).is_none());
     let of_stolen = requests(3);
-    let ask = |number: usize| {
-        let key = |role: u8| {
-            let mut digest = Digest([role; 32]);
-            digest.0[..8].copy_from_slice(&number.to_be_bytes());
-            digest
-        };
-        let requests = node::Requests { gateway_key: key(0xf0), authority_key: key(0xf1), ..requests(9) };
-        Command::RequestCertificates { node: 2, requests }
-    };
     let refused = (0..).map(ask).map(|ask| fed.apply("us-west", ask)).find_map(Result::err);
     assert_eq!(refused, Some(limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX)));
     for key in [of_stolen.gateway_key, of_stolen.authority_key] {
@@ -63,4 +65,26 @@ fn repeated_certificate_requests_cannot_evict_other_clusters_denied_keys() {
     for key in [of_stolen.gateway_key, of_stolen.authority_key, late] {
         assert!(fed.registry.denied().contains_key(&key));
     }
+}
+
+#[test]
+fn a_cluster_at_its_limit_of_denied_keys_recovers_when_they_expire() {
+    let mut fed = Federated::of_two();
+    let lifetime = u64::try_from((admission::PENDING_DENIED + departure::DENIED_MARGIN).as_millis()).expect("small");
+    (0..100).for_each(|number| fed.changes("us-west", ask(number)));
+    let expiry = fed.now + lifetime;
+    assert!(!fed.registry.is_limited_by_expired_keys(UnixMillis(expiry)), "the cluster has room");
+
+    fed.now += MINUTE;
+    let refused = (100..1_000).find(|number| fed.apply("us-west", ask(*number)).is_err()).expect("a limit");
+    assert!(!fed.registry.is_limited_by_expired_keys(UnixMillis(fed.now)), "all keys may have certificates");
+
+    fed.now = expiry;
+    fed.refuses("us-west", ask(refused), limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX));
+    assert!(fed.registry.is_limited_by_expired_keys(UnixMillis(fed.now)) && !fed.registry.needs_protocol_7());
+    fed.changes("us-east", Command::ForgetExpiredKeys);
+    fed.leaves_as_is("us-east", Command::ForgetExpiredKeys);
+    assert_eq!(fed.registry.denied().len(), departure::DENIED_BY_ITSELF_MAX - 2 * 99, "later keys stay denied");
+    assert!(fed.registry.needs_protocol_7());
+    fed.changes("us-west", ask(refused));
 }

@@ -164,7 +164,7 @@ fn each_role_is_allowed_exactly_the_actions_in_the_permission_matrix() {
             members.iter().filter(|(_, fed)| is_allowed(fed.clone(), deed)).map(|(letter, _)| letter).collect();
         assert_eq!(allowed, *expected, "{what:?}");
     }
-    // Check that every command kind has a row, using the list of kinds in serde's error. The four exceptions are
+    // Check that every command kind has a row, using the list of kinds in serde's error. The five exceptions are
     // commands that the leader accepts from no member.
     let all = serde_json::from_str::<Command>(r#"{"kind":"?"}"#).expect_err("no such kind").to_string();
     let has_row = |kind: &&str| {
@@ -172,7 +172,7 @@ fn each_role_is_allowed_exactly_the_actions_in_the_permission_matrix() {
             .any(|(_, deed, _)| matches!(deed, MemberAction::Proposes(command) if serde_json::json!(command)["kind"] == **kind))
     };
     let missing: Vec<&str> = all.split('`').skip(3).step_by(2).filter(|kind| !has_row(kind)).collect();
-    assert_eq!(missing, ["found", "require_signatures", "release_addresses", "deny_retired"]);
+    assert_eq!(missing, ["found", "require_signatures", "release_addresses", "deny_retired", "forget_expired_keys"]);
 }
 
 fn allow_export(namespace: &str) -> Command {
