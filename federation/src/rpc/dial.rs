@@ -203,6 +203,12 @@ impl Dialer {
         links.entry(peer.clone()).or_insert_with(|| self.new_link(peer, self.route_of(peer).subscribe())).clone()
     }
 
+    /// Drops the links that nothing else holds, such as those to former members and former addresses, and their routes.
+    pub fn drop_unused_links(&self) {
+        self.links.lock().retain(|_, link| link.is_in_use());
+        self.routes.lock().retain(|_, route| !route.is_closed());
+    }
+
     /// Returns an unshared channel to a gateway, with flow-control windows sized for bulk transfers. It dials even a
     /// peer that keeps refusing, because an operator waits for the result.
     #[must_use]
@@ -407,4 +413,23 @@ where
         let opening = open();
         async move { opening.await.map(TokioIo::new) }
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::fixture;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_links_that_nothing_holds_are_dropped() {
+        let dialer = Dialer::new("acme.mesh".parse().expect("valid"), LiveIdentity::new(), Connect::tcp());
+        let member = PeerAddress::from(&fixture::member("us-east", "r1", 1).contact());
+        let former = PeerAddress::from(&fixture::member("us-west", "r1", 2).contact());
+        let _held = dialer.link(&member);
+        drop(dialer.link(&former));
+        dialer.drop_unused_links();
+        assert!(dialer.links.lock().keys().eq([&member]));
+        assert!(dialer.routes.lock().contains_key(&member.key()));
+    }
 }

@@ -179,6 +179,8 @@ impl LinkDriver {
             let route = before.remove(id).and_then(|channel| channel.route);
             self.channels.insert(*id, MemberChannel { link: self.dialer.link(&address), address, route });
         }
+        drop(before);
+        self.dialer.drop_unused_links();
         self.attacher.retain_clusters(|cluster| contacts.values().any(|member| member.cluster == *cluster));
     }
 
