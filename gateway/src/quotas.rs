@@ -25,6 +25,8 @@ const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
 const GATEWAY_USAGE_TTL: Duration = Duration::from_secs(10);
 /// How long a computed division is cached, because many sidecars ask for their share of the same limit.
 const SHARES_CACHE_TTL: Duration = Duration::from_millis(200);
+/// How often the usage of deleted limits and of lost gateways is dropped. Each pass visits the whole table.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The known usage of limits. Clones share it.
 #[derive(Clone)]
@@ -49,6 +51,26 @@ struct QuotaTable {
     last_demand_at: Option<Instant>,
     /// The end of the latest rate limit period with local demand.
     active_period_end: UnixMillis,
+    pruned_at: Option<Instant>,
+}
+
+impl QuotaTable {
+    /// Drops the reports whose demand has expired and whose period has ended.
+    fn prune_if_due(&mut self, has_quorum: bool, now: Instant) {
+        if self.pruned_at.is_some_and(|at| now - at < PRUNE_INTERVAL) {
+            return;
+        }
+        self.pruned_at = Some(now);
+
+        let counts = |(usage, at): &(Usage, Instant)| now - *at < SIDECAR_COUNTS_FOR || !has_period_ended(usage);
+        self.limits.retain(|_, limit| limit.planes.values().any(counts));
+        if has_quorum {
+            let is_running = |usage| !has_period_ended(&usage);
+            self.gateways.retain(|_, heard| {
+                now - heard.at < GATEWAY_USAGE_TTL || heard.usages.values().copied().any(is_running)
+            });
+        }
+    }
 }
 
 /// The last report of another gateway.
@@ -100,8 +122,10 @@ impl Quotas {
     #[must_use]
     pub fn record_usage(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, QuotaShare)> {
         let now = Instant::now();
-        let has_quorum = self.0.status.borrow().stale_since.is_none();
-        let QuotaTable { limits, gateways, last_demand_at, active_period_end } = &mut *self.0.table.lock();
+        let has_quorum = self.has_quorum();
+        let mut table = self.0.table.lock();
+        table.prune_if_due(has_quorum, now);
+        let QuotaTable { limits, gateways, last_demand_at, active_period_end, .. } = &mut *table;
         for (_, usage) in usages.iter().filter(|(_, usage)| usage.wanted > 0) {
             *last_demand_at = Some(now);
             *active_period_end = period_end(usage).max(*active_period_end);
@@ -148,7 +172,9 @@ impl Quotas {
 
     /// Records the usage of another gateway and its sidecars.
     pub fn record_peer_usage(&self, gateway: NodeId, usages: Vec<(u64, Usage)>) {
+        let has_quorum = self.has_quorum();
         let mut table = self.0.table.lock();
+        table.prune_if_due(has_quorum, Instant::now());
         let before = table.gateways.remove(&gateway).map(|heard| heard.usages).unwrap_or_default();
         if usages.is_empty() && before.is_empty() {
             return;
@@ -161,6 +187,10 @@ impl Quotas {
             }
         }
         table.gateways.insert(gateway, ReportedUsage { at: Instant::now(), usages: now });
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.0.status.borrow().stale_since.is_none()
     }
 }
 
@@ -257,6 +287,23 @@ mod tests {
             quotas.record_peer_usage(2, wants(200));
             quotas.0.table.lock().gateways.values_mut().for_each(|heard| heard.at = long_ago);
             assert_eq!(share_of(&quotas, plane, 200), expected, "{stale_since:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn usage_leaves_once_its_reporter_is_silent_and_its_period_has_ended() {
+        let ended = wants(200)[0].1;
+        let running = Usage { index: u64::MAX, ..ended };
+        for (stale_since, usage, limits, gateways) in
+            [(None, ended, 0, 0), (None, running, 1, 1), (Some(UnixMillis(1)), ended, 0, 1)]
+        {
+            let quotas = quotas(stale_since);
+            assert_eq!(quotas.record_usage(quotas.register_data_plane(), vec![(LIMIT, usage)]).len(), 1);
+            quotas.record_peer_usage(2, vec![(LIMIT, usage)]);
+            tokio::time::advance(PRUNE_INTERVAL).await;
+            quotas.record_peer_usage(3, Vec::new());
+            let table = quotas.0.table.lock();
+            assert_eq!((table.limits.len(), table.gateways.len()), (limits, gateways), "{stale_since:?} {usage:?}");
         }
     }
 }
