@@ -43,6 +43,10 @@ impl ObjectQuotas {
         self.total += 1;
     }
 
+    pub(crate) fn has_objects_in(&self, namespace: &Label) -> bool {
+        self.by_namespace.contains_key(namespace)
+    }
+
     pub(crate) fn remove(&mut self, namespace: &Label, is_policy: bool) {
         let Some(share) = self.by_namespace.get_mut(namespace) else { return };
         *share = NamespaceUsage { objects: share.objects - 1, policies: share.policies - usize::from(is_policy) };

@@ -190,6 +190,10 @@ impl KubeIndex {
                 self.imports.namespaces.remove(&name);
                 self.imports.divertible.remove(&name);
                 self.namespaces.remove(&name);
+                // Watches are not ordered: remaining objects may belong to a new namespace of the same name.
+                if !self.shares.has_objects_in(&name) && !self.pod_shares.has_objects_in(&name) {
+                    self.rules_changed |= self.overflow.forget(&name);
+                }
             }
             IndexUpdate::Import(name, import) => {
                 if let Some(listed) = self.listing.get_mut(&WatchedResource::Imports) {

@@ -1,7 +1,7 @@
 //! Tracks the namespaces whose objects were dropped because the index reached its limit.
 //!
-//! The names of dropped objects are not kept, because they would use the memory that the limit saves. Only a relist can
-//! therefore show that a namespace is complete again.
+//! The names of dropped objects are not kept, because they would use the memory that the limit saves. Only a relist or
+//! the namespace's deletion can therefore show that it is complete again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +38,15 @@ impl NamespaceOverflow {
     /// Ends a relist. Returns whether any namespace was incomplete before it, and so may be complete now.
     pub(super) fn end_list(&mut self, watched: WatchedResource) -> bool {
         self.before_list.remove(&watched).is_some_and(|namespaces| !namespaces.is_empty())
+    }
+
+    /// Forgets a deleted namespace. Returns whether it was incomplete.
+    pub(super) fn forget(&mut self, namespace: &Label) -> bool {
+        let mut was_incomplete = false;
+        for namespaces in self.incomplete.values_mut().chain(self.before_list.values_mut()) {
+            was_incomplete |= namespaces.remove(namespace);
+        }
+        was_incomplete
     }
 
     /// Returns the namespaces with dropped objects. The value is `true` if a policy was dropped.

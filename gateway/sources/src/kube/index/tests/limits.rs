@@ -87,3 +87,18 @@ fn full_index_accepts_guaranteed_policies_and_denies_all_on_policy_overflow() {
     index.apply(IndexUpdate::ListEnds(policies));
     assert!(!is_closed(&mut index) && index.problems().list.is_empty());
 }
+
+#[test]
+fn a_namespace_that_overflowed_is_forgotten_once_it_and_its_objects_are_deleted() {
+    let shop: Label = "shop".parse().expect("valid");
+    let mut index = index([object("AuthorizationPolicy", "shop", "p", json!({}))]);
+    index.overflow.record_dropped(&shop, WatchedResource::Objects(ObjectKind::AuthorizationPolicy));
+    index.apply(IndexUpdate::NamespaceGone(shop.clone()));
+    assert_eq!((index.catalog().authorizations.len(), index.problems().list.len()), (2, 1), "it may be a new one");
+
+    let policy = ObjectKey { kind: ObjectKind::AuthorizationPolicy, namespace: shop.clone(), name: "p".to_owned() };
+    index.apply(IndexUpdate::ObjectGone(policy));
+    assert_eq!(index.catalog().authorizations.len(), 1, "the dropped policies may still exist");
+    index.apply(IndexUpdate::NamespaceGone(shop));
+    assert_eq!((index.catalog().authorizations.len(), index.problems().list.len()), (0, 0));
+}
