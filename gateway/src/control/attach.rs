@@ -2,6 +2,7 @@
 
 mod handover;
 mod hello;
+mod restart;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -138,6 +139,7 @@ impl SidecarSession {
         let mut view = self.inputs.view.clone();
         let mut registry = self.inputs.registry.clone();
         let shutdown = self.inputs.shutdown.clone();
+        let began = tokio::time::Instant::now();
         let first = view.borrow_and_update().clone();
         self.update(&first, outgoing).await?;
         self.request_renewal(outgoing).await?;
@@ -168,6 +170,7 @@ impl SidecarSession {
                     }
                     let current = view.borrow_and_update().clone();
                     self.update(&current, outgoing).await?;
+                    restart::check_subscriptions(&self.sent.coverage, began.elapsed())?;
                 }
             }
         }
