@@ -35,6 +35,7 @@ pub(super) async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>,
         if !deleted.is_empty() {
             plane.balancer.forget_services(&deleted);
             plane.limiters.forget_services(&deleted);
+            plane.istio.iter().for_each(|istio| istio.forget_services(&deleted));
             plane.metrics.pairs.mark_deleted(&deleted);
         }
         before = after;
@@ -66,6 +67,9 @@ pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
         plane.metrics.remove_expired(now);
         plane.limiter.remove_expired(now);
         plane.observer.examples.remove_expired(now);
+        plane.tls_applications.remove_unused(now);
+        plane.external_services.remove_unused();
+        plane.names.remove_expired(now);
     }
 }
 

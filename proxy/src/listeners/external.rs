@@ -15,7 +15,7 @@ use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_model::view::{Service, View};
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::data_plane::DataPlane;
 use crate::http::head::{Authority, HTTP_PORT};
@@ -38,6 +38,8 @@ use crate::upstream::passthrough::{FlowTuple, PassthroughTarget};
 const HELLO_WITHIN: Duration = Duration::from_secs(5);
 /// The maximum number of distinct refusals to log. Each is logged once, because refused applications usually retry.
 const REFUSALS_LOGGED_MAX: usize = 256;
+/// The age at which a logged refusal makes room for others.
+const REFUSAL_LOGGED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// A connection, with the bytes that were read from it put back.
 struct SniffedConnection {
@@ -166,9 +168,13 @@ impl Listener {
     fn log_refusal(&self, error: &Error) {
         let reason = error.to_string();
         let mut logged = self.logged.lock();
-        if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains(&reason) {
+        let now = Instant::now();
+        if logged.len() >= REFUSALS_LOGGED_MAX {
+            logged.retain(|_, at| now - *at < REFUSAL_LOGGED_FOR);
+        }
+        if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains_key(&reason) {
             tracing::warn!(reason, "closed a connection of the workload to an external host");
-            logged.insert(reason);
+            logged.insert(reason, now);
         }
     }
 }

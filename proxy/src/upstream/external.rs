@@ -32,4 +32,9 @@ impl ExternalServices {
         known.insert(key, service.clone());
         service
     }
+
+    /// Removes the services that no balancer and no call refers to.
+    pub(crate) fn remove_unused(&self) {
+        self.0.lock().retain(|_, service| Arc::strong_count(service) + Arc::weak_count(service) > 1);
+    }
 }

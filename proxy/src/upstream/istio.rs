@@ -1,7 +1,7 @@
 //! Connections to instances that have a sidecar of Istio: mutual TLS to the application's port, as Istio's clients open
 //! it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 
 use isthmus_identity::VerifyError;
@@ -66,6 +66,11 @@ impl IstioPools {
 
     pub(crate) fn istiod(&self) -> &Istiod {
         &self.istiod
+    }
+
+    /// Closes the pools of `deleted` services. Their open requests finish.
+    pub(crate) fn forget_services(&self, deleted: &BTreeSet<ServiceName>) {
+        self.pools.lock().extract_if(|server, _| deleted.contains(&server.service)).for_each(|(_, pool)| pool.close());
     }
 
     pub(crate) fn get(&self, server: &IstioServer) -> ApplicationPool {

@@ -78,6 +78,10 @@ impl CachingResolver {
         }
         Ok(addresses)
     }
+
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        self.kept.lock().retain(|_, (until, _)| *until > now);
+    }
 }
 
 /// Whether `/etc/hosts` has the name, as a pod's `hostAliases` put it there.

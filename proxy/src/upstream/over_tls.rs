@@ -9,11 +9,12 @@ use std::time::Duration;
 use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config};
 use isthmus_model::rules::server_tls::ServerTls;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::application::{ApplicationPool, PoolTls};
+use crate::idle_time::IdleTime;
 use crate::net::socket::BoxedStream;
 use crate::net::system_roots::{Roots, system_roots};
 use crate::net::tcp::TcpStream;
@@ -22,6 +23,8 @@ use crate::net::tcp::TcpStream;
 const APPLICATIONS_MAX: usize = 1_024;
 /// The maximum number of server names with a pool, per TLS configuration. A gateway's clients choose these names.
 const NAMES_MAX: usize = 256;
+/// How long an unused TLS configuration is kept: the longest idle timeout of a connection.
+const UNUSED_TTL: Duration = Duration::from_secs(3600);
 /// The TLS handshake timeout: Istio's `connectTimeout`.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 
@@ -37,6 +40,7 @@ struct Application {
     connectors: Connectors,
     /// Connections, by the server name in the TLS handshake.
     pools: Mutex<HashMap<String, ApplicationPool>>,
+    idle: IdleTime,
 }
 
 #[derive(Clone)]
@@ -64,7 +68,15 @@ impl TlsApplications {
                 new
             }
         };
+        application.idle.mark_used();
         application.get_or_create(tls.server_name.as_deref().unwrap_or(host))
+    }
+
+    /// Closes the pools of the configurations that had no request for [`UNUSED_TTL`]. Their open requests finish.
+    pub(crate) fn remove_unused(&self, now: Instant) {
+        let mut known = self.known.lock();
+        let unused = known.extract_if(|_, application| application.idle.measure(false, now) >= UNUSED_TTL);
+        unused.for_each(|(_, application)| application.close());
     }
 }
 
@@ -79,7 +91,7 @@ impl Application {
         let roots = system.as_deref().unwrap_or_default();
         let connector = |alpn: &[u8]| Ok(TlsConnector::from(Arc::new(server_tls_config(tls, roots, &[alpn])?)));
         let connectors = Connectors { http1: connector(b"http/1.1")?, http2: connector(b"h2")? };
-        Ok(Self { system, connectors, pools: Mutex::default() })
+        Ok(Self { system, connectors, pools: Mutex::default(), idle: IdleTime::default() })
     }
 
     fn get_or_create(&self, asked: &str) -> Result<ApplicationPool, ServerTlsError> {
@@ -115,5 +127,25 @@ impl TlsClient {
             return Err(io::Error::other("it does not speak HTTP/2 over TLS"));
         }
         Ok(Box::new(stream))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_unused_configurations_are_removed() {
+        let applications = TlsApplications::default();
+        let [used, unused] = ["used.example", "unused.example"]
+            .map(|name| Arc::new(ServerTls { server_name: Some(name.to_owned()), ..ServerTls::default() }));
+        let start = Instant::now();
+        for tls in [&used, &unused] {
+            applications.pool_for_host(tls, "").expect("the system has roots");
+        }
+        applications.remove_unused(start);
+        applications.pool_for_host(&used, "").expect("known");
+        applications.remove_unused(start + UNUSED_TTL);
+        assert_eq!(applications.known.lock().keys().collect::<Vec<_>>(), [&used]);
     }
 }

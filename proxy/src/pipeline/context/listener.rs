@@ -1,6 +1,6 @@
 //! A listener as the stages see it: its role, and the state that its connections share.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use isthmus_model::view::{Extent, View};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use super::{ClientSources, DownstreamPeer, Error, IngressSecurity, Workload};
@@ -162,8 +163,8 @@ pub(crate) struct Listener {
     pub(crate) tls: Option<TlsAcceptor>,
     /// The limit on concurrent external requests.
     requests: Option<ConnectionLimit>,
-    /// The reasons for refusing connections to external hosts that were logged.
-    pub(crate) logged: Mutex<HashSet<String>>,
+    /// The reasons for refusing connections to external hosts that were logged, and when.
+    pub(crate) logged: Mutex<HashMap<String, Instant>>,
     pub(crate) passthrough: Passthrough,
     /// The services that the sidecar's workload has left.
     pub(crate) drain: SessionDrain,
