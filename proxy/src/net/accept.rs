@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use super::tcp::{TcpStream, simulated_network};
 use crate::metrics::{Direction, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
+use crate::net::send_queue::limit_unsent;
 use crate::net::socket::enable_keepalive;
 use crate::on_wake::OnWake;
 
@@ -425,6 +426,7 @@ fn listen(address: SocketAddr, address_kind: AddressKind) -> io::Result<TcpListe
     // Requests and responses are written whole: Nagle's algorithm only adds delay. Connections inherit this option.
     socket.set_tcp_nodelay(true)?;
     enable_keepalive(&socket, Keepalive::DEFAULT);
+    limit_unsent(&socket);
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -1,9 +1,10 @@
-//! Tunes the kernel's send queue of a connection between clusters for few unsent bytes and many bytes in flight.
+//! Tunes the kernel's send queues: few unsent bytes on every connection, and many bytes in flight between clusters.
 //!
 //! Streams that start together share a connection before any is known to be a long transfer, so one connection needs
 //! more bytes in flight than Linux allows by default.
 
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
@@ -18,7 +19,8 @@ use super::flow_control::growth::WINDOW_MAX;
 use super::tcp::TcpStream;
 
 /// The maximum number of unsent bytes in the kernel: 3 ms at 300 Mbit/s, long enough for a busy process to be scheduled
-/// again. The default is megabytes, which would delay pings and small responses on a slow link.
+/// again. The default is megabytes, which would delay pings and small responses on a slow link. With cgroups v2, they
+/// would also count against the container's memory for each client that reads slowly.
 const UNSENT_MAX: u32 = 128 * 1024;
 /// The pause after which a blocked write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
@@ -43,13 +45,18 @@ fn largest_send_buffer() -> io::Result<usize> {
     socket.send_buffer_size()
 }
 
-/// Sets `TCP_NOTSENT_LOWAT` (tcp(7)) and the largest send buffer. With unsent bytes limited, only bytes in flight can
-/// fill the buffer.
+/// Sets `TCP_NOTSENT_LOWAT` (tcp(7)). The connections of a listener inherit it.
+pub(super) fn limit_unsent(socket: &impl AsFd) {
+    if let Err(error) = SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+}
+
+/// Sets the largest send buffer. With unsent bytes limited, only bytes in flight can fill it.
 pub(crate) fn tune_send_queue(stream: &tokio::net::TcpStream) {
-    let socket = SockRef::from(stream);
-    let enlarge = |()| SEND_BUFFER.map_or(Ok(()), |size| socket.set_send_buffer_size(size));
-    if let Err(error) = socket.set_tcp_notsent_lowat(UNSENT_MAX).and_then(enlarge) {
-        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT or SO_SNDBUF");
+    limit_unsent(stream);
+    if let Some(Err(error)) = SEND_BUFFER.map(|size| SockRef::from(stream).set_send_buffer_size(size)) {
+        tracing::debug!(%error, "cannot set SO_SNDBUF");
     }
 }
 

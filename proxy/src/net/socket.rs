@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::ports;
+use super::send_queue::limit_unsent;
 use super::tcp::{TcpStream, simulated_network};
 
 /// Connects within `within`, without Nagle's delay.
@@ -47,6 +48,7 @@ pub(crate) fn new_socket(address: SocketAddr, keepalive: Keepalive) -> io::Resul
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_nodelay(true)?;
     enable_keepalive(&socket, keepalive);
+    limit_unsent(&socket);
     Ok(socket)
 }
 
