@@ -90,7 +90,7 @@ async fn serve_membership(
     pod: Option<GatewayPod>,
 ) -> anyhow::Result<ControlFlow<()>> {
     isthmus_proxy::net::accept::raise_file_limit();
-    isthmus_proxy::net::copy::keep_freed_memory();
+    tokio::spawn(isthmus_proxy::memory::watch(isthmus_proxy::memory::GATEWAY_SIZE));
     let stop = CancellationToken::new();
     let shutdown = CancellationToken::new();
     let tasks = TaskTracker::new();

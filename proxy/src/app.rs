@@ -31,6 +31,7 @@ use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::istiod::Istiod;
 use crate::listeners::{BoundListener, ClientSources, Inbound, ListenerRole, OutboundPolicy};
+use crate::memory;
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
 use crate::net::redirect_check::watch_rules;
@@ -107,6 +108,7 @@ Signals:
 pub fn multi_thread_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.global_queue_interval(2);
+    builder.on_thread_park(memory::release_if_due);
     builder
 }
 
@@ -155,7 +157,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     }
     start_log(config.log.clone());
     crate::net::accept::raise_file_limit();
-    crate::net::copy::keep_freed_memory();
+    tokio::spawn(memory::watch(memory::SIDECAR_SIZE));
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     // Bind no listener until the redirection test has passed, so that the kubelet starts no other container before

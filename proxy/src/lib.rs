@@ -4,7 +4,8 @@
 //!
 //! | layer | contents |
 //! | --- | --- |
-//! | `idle_time`, `on_wake`, `rate_limit` | the age of unused entries; polling only after a wake-up; counters of rate limits |
+//! | `idle_time`, `on_wake` | the age of unused entries; polling only after a wake-up |
+//! | `memory`, `rate_limit` | the budget of buffers; counters of rate limits |
 //! | `comparisons`, `observe`, `plugins` | brownout detection; metrics, logs and spans of calls; plug-in processes |
 //! | `metrics` | the proxy's own metrics |
 //! | `net` | connections below HTTP |
@@ -31,6 +32,7 @@ mod idle_time;
 pub mod istiod;
 mod lifecycle;
 pub mod listeners;
+pub mod memory;
 pub mod metrics;
 pub mod net;
 pub mod observe;

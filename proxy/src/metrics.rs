@@ -164,6 +164,8 @@ pub enum FailureReason {
     Connect,
     /// A policy forbids the connection, which is plaintext and not HTTP.
     Policy,
+    /// The container's memory is nearly used up.
+    Memory,
 }
 
 impl FailureReason {
@@ -179,7 +181,8 @@ impl FailureReason {
         Self::Connect,
     ];
     /// Refusals of connections.
-    const OF_REFUSALS: [Self; 5] = [Self::Displaced, Self::Total, Self::Source, Self::Unlisted, Self::Policy];
+    const OF_REFUSALS: [Self; 6] =
+        [Self::Displaced, Self::Total, Self::Source, Self::Unlisted, Self::Policy, Self::Memory];
 }
 
 impl EncodeLabelValue for FailureReason {
@@ -192,6 +195,7 @@ impl EncodeLabelValue for FailureReason {
             Self::Identity => "identity",
             Self::Displaced => "displaced",
             Self::Policy => "policy",
+            Self::Memory => "memory",
             Self::Total => "total",
             Self::Source => "source",
             Self::Unlisted => "unlisted",

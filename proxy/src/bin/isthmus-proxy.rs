@@ -4,7 +4,11 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 use isthmus_proxy::app::{Args, run};
+use isthmus_proxy::memory::Allocator;
 use isthmus_settings::help::with_unwrapped_examples;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     let matches = with_unwrapped_examples(Args::command()).get_matches();

@@ -10,10 +10,12 @@ mod data;
 pub(crate) mod flow;
 mod frames;
 pub(crate) mod ping;
+mod queue;
 pub(crate) mod server;
 pub(crate) mod signals;
 mod transport;
 mod tunnel;
 mod wear;
+mod window;
 
 pub use body::Http2BodyReader;

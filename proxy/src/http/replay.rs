@@ -19,6 +19,7 @@ use super::body::BodyError;
 use super::body_guard::{BodyGuard, PassiveGuard};
 use super::server::SHARED_FRAME_MAX;
 use super::{Body, RequestBody};
+use crate::memory::{self, Charge};
 use crate::net::flow_control::STREAM_WINDOW;
 use crate::net::flow_control::growth::WINDOW_MAX;
 
@@ -31,15 +32,14 @@ pub const REPLAYED_WITHIN: Duration = Duration::from_secs(300);
 /// it has found an application for the request.
 const REPLAY_BUFFER_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
 /// The replay buffer limit in bytes for a body whose session's windows may have grown. Beyond [`REPLAY_BUFFER_MAX`],
-/// bodies may use only half of [`ALL_REPLAY_BUFFERS_MAX`].
+/// bodies may use only half of what all may keep.
 const GROWN_REPLAY_BUFFER_MAX: usize = WINDOW_MAX as usize;
-/// Limit for all bodies together. Further bodies are not buffered.
-const ALL_REPLAY_BUFFERS_MAX: usize = 32 * 1024 * 1024;
 /// Memory that a piece takes besides its bytes.
 const PIECE_COST: usize = 256;
 /// Pieces up to this size are copied. Otherwise they would keep the buffer into which they were read.
 const COPIED_MAX: usize = 1024;
 
+/// The bytes that all bodies keep. Beyond their part of the memory budget, further bodies are not buffered.
 static ALL_KEPT: AtomicUsize = AtomicUsize::new(0);
 
 /// A request's body across attempts.
@@ -84,7 +84,7 @@ struct Kept {
     /// The number of pieces that the current attempt has read.
     given: usize,
     /// The memory that the pieces take, and its limit, in bytes.
-    cost: usize,
+    cost: Charge,
     most: usize,
     /// Whether everything read so far is buffered. Otherwise only the pieces that the current attempt still needs are.
     is_whole: bool,
@@ -98,7 +98,7 @@ enum ReplayFrame {
 
 impl Kept {
     fn new(most: usize) -> Self {
-        Self { pieces: VecDeque::new(), given: 0, cost: 0, most, is_whole: true }
+        Self { pieces: VecDeque::new(), given: 0, cost: Charge::default(), most, is_whole: true }
     }
 
     fn next_frame(&mut self) -> Option<ReplayFrame> {
@@ -121,10 +121,11 @@ impl Kept {
             (None, trailers) => ReplayFrame::Trailers(trailers.cloned().unwrap_or_default()),
         };
         let cost = PIECE_COST + frame.data_ref().map_or(0, Bytes::len);
-        self.cost += cost;
+        self.cost.set(self.cost.bytes() + cost);
         let all = ALL_KEPT.fetch_add(cost, Ordering::Relaxed) + cost;
-        let all_max = if self.cost <= REPLAY_BUFFER_MAX { ALL_REPLAY_BUFFERS_MAX } else { ALL_REPLAY_BUFFERS_MAX / 2 };
-        if self.cost <= self.most && all <= all_max {
+        let budget = memory::usage().optional_budget();
+        let all_max = if self.cost.bytes() <= REPLAY_BUFFER_MAX { budget } else { budget / 2 };
+        if self.cost.bytes() <= self.most && all <= all_max {
             self.pieces.push_back(piece);
             self.given += 1;
         } else {
@@ -136,7 +137,7 @@ impl Kept {
     fn forget(&mut self) {
         if std::mem::replace(&mut self.is_whole, false) {
             self.pieces.drain(..self.given);
-            ALL_KEPT.fetch_sub(take(&mut self.cost), Ordering::Relaxed);
+            ALL_KEPT.fetch_sub(take(&mut self.cost).bytes(), Ordering::Relaxed);
         }
     }
 
@@ -246,6 +247,15 @@ impl AttemptBody {
     }
 }
 
+/// Charges a whole body to the memory budget. A small one is not worth the allocation.
+fn charge_unless_small(body: Bytes) -> Bytes {
+    if body.len() <= memory::ALLOWANCE_MIN {
+        return body;
+    }
+    let charge = Charge::new(body.len());
+    memory::charged(body, charge)
+}
+
 impl Replay {
     /// Prepares a body: a small one of known length is read whole.
     ///
@@ -261,7 +271,7 @@ impl Replay {
                 let collected = timeout(REPLAYED_WITHIN, received.collect()).await;
                 let collected = collected.unwrap_or(Err(BodyError::Idle))?;
                 let trailers = collected.trailers().cloned().map(Box::new);
-                Ok(Self::Whole(collected.to_bytes(), trailers))
+                Ok(Self::Whole(charge_unless_small(collected.to_bytes()), trailers))
             }
             _ => Ok(Self::streamed(received, REPLAY_BUFFER_MAX)),
         }
@@ -300,7 +310,7 @@ impl Replay {
     pub fn is_upload(&self) -> bool {
         let Self::Streamed(source) = self else { return false };
         let kept = &source.state.lock().kept;
-        !kept.is_whole || kept.cost as u64 > REPLAYED_MAX
+        !kept.is_whole || kept.cost.bytes() as u64 > REPLAYED_MAX
     }
 
     pub(crate) fn upload(&self) -> Upload {
@@ -321,7 +331,7 @@ impl Replay {
         match self {
             Self::Whole(bytes, _) => Some(bytes.len()),
             Self::Streamed(source) => {
-                Some(&source.state.lock().kept).filter(|kept| kept.is_whole).map(|kept| kept.cost)
+                Some(&source.state.lock().kept).filter(|kept| kept.is_whole).map(|kept| kept.cost.bytes())
             }
         }
     }

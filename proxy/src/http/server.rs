@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::idle::watched;
 use super::{Body, RequestBody, h1, h2};
-use crate::net::flow_control::STREAM_WINDOW;
+use crate::net::flow_control::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::net::socket::{BoxedStream, Prefixed};
 
 /// Time limit of a request's head: nginx's `client_header_timeout`.
@@ -53,15 +53,10 @@ pub const SHARED_RESETS_PROVOKED_MAX: usize = 1 << 30;
 pub const RESETS_REMEMBERED_MAX: usize = 5 * STREAMS_MAX as usize;
 /// How long they are remembered: the slowest round trip, plus queueing in buffers.
 pub const RESETS_REMEMBERED_FOR: Duration = Duration::from_secs(5);
-/// Receive window of one client's connection, in bytes. Only its own streams can wait for each other.
-/// gRPC Java begins with 1 MiB.
-pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 /// Budget of `h2` for small frames queued on one client's connection. It counts the bytes by which each is shorter than
 /// 256, so a full window of 50-byte messages fits. They may all arrive before the first is read.
 pub const SMALL_FRAMES_BUDGET: usize = 5 * CONNECTION_WINDOW as usize;
-/// Receive window of a connection shared by many clients: 256 stream windows, so that clients that do not read do not
-/// block the others. This is the bound, not the usual use: the requests that a service may have under way limit the
-/// unread bytes.
+/// Bytes that may be in flight on a connection that many clients share: 16 stream windows at their largest.
 pub const SHARED_WINDOW: u32 = 256 * STREAM_WINDOW;
 /// Bytes of one frame between data planes: bulk needs few frames, and each takes about 10 ms at 100 Mbit/s.
 pub const SHARED_FRAME_MAX: u32 = 128 * 1024;
@@ -70,10 +65,10 @@ pub const SHARED_FRAME_MAX: u32 = 128 * 1024;
 pub const SHARED_RECORDS_MAX: usize = SHARED_FRAME_MAX as usize + 1024;
 /// Bytes of one frame from a client: the protocol's default. gRPC Go takes 16 KiB too.
 pub(super) const FRAME_MAX: u32 = 16 * 1024;
-/// Bytes buffered per stream between data planes when the peer does not read.
+/// The most bytes that `h2` queues for a stream between data planes. The memory budget may allow less.
 pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
-/// Bytes buffered per stream of a client: 16 MiB over all its streams, and there may be thousands of clients. The small
-/// buffer costs no throughput, because it holds only bytes that wait for the socket, not those in flight.
+/// The same for a stream of a client. The small buffer costs no throughput, because it holds only bytes that wait for
+/// the socket, not those in flight.
 pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);

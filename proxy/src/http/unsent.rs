@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::Body;
 use super::body::BodyError;
-use crate::net::flow_control::BlockedStream;
+use crate::memory::BlockedStream;
 
 /// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
 /// planes, for which slow peers need a while.
@@ -46,9 +46,10 @@ impl Supply {
         Self { body, progress: SendProgress::default(), blocked: None }
     }
 
-    /// Marks the peer as blocked, and buffers small frames that arrive meanwhile.
-    pub(super) fn wait(&mut self, cx: &mut Context<'_>) {
-        self.blocked.get_or_insert_with(BlockedStream::begin);
+    /// Marks the peer as blocked, and buffers small frames that arrive meanwhile. `uncharged` is the number of
+    /// bytes that wait for the peer and are not charged to the memory budget yet.
+    pub(super) fn wait(&mut self, cx: &mut Context<'_>, uncharged: usize) {
+        self.blocked.get_or_insert_with(|| BlockedStream::begin(uncharged));
         self.body.gather(cx);
     }
 

@@ -20,7 +20,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::tcp::{TcpStream, simulated_network};
-use crate::metrics::{Direction, Metrics};
+use crate::memory;
+use crate::metrics::{Direction, FailureReason, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
 use crate::net::send_queue::limit_unsent;
 use crate::net::socket::enable_keepalive;
@@ -237,7 +238,7 @@ impl LimitedListener {
             ConnectionLimit::with_gauge(ListenerLimits::for_direction(self.direction), self.direction, metrics)
         });
         accept_each(&mut self.listener, &shutdown, |stream, peer| {
-            match gate.try_admit(peer.ip()) {
+            match check_memory(self.direction).and_then(|()| gate.try_admit(peer.ip())) {
                 Ok(permit) => {
                     let accepted = AcceptedConnection { stream, peer, life: tasks.life().clone(), permit };
                     tasks.life().spawn(handle(accepted));
@@ -249,6 +250,15 @@ impl LimitedListener {
         .await;
         drop(self.listener);
         tasks.wait_for_tasks().await;
+    }
+}
+
+/// Refuses clients while the container is full. Other proxies are still admitted, because they would take a refused
+/// connection for a dead instance or cluster. Their requests are refused one by one.
+fn check_memory(direction: Direction) -> Result<(), FailureReason> {
+    match direction {
+        Direction::Outbound | Direction::Ingress => memory::admit_connection().map_err(|_| FailureReason::Memory),
+        Direction::Inbound | Direction::EastWest | Direction::Relay | Direction::Control => Ok(()),
     }
 }
 

@@ -32,16 +32,6 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// How many times progress is checked within one idle timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
-/// The least freed memory that the process keeps, in bytes.
-const KEPT_MEMORY: usize = 1 << 20;
-
-/// Makes the process keep freed memory for the next buffers. By default, glibc returns it to the system from 128 KiB
-/// on, and a transfer faults it back in page by page, hundreds of times a second. Freeing a larger mapping raises that
-/// threshold to twice its size (mallopt(3), `M_MMAP_THRESHOLD`).
-pub fn keep_freed_memory() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(KEPT_MEMORY)));
-}
-
 /// The conditions under which the proxy closes a connection that both peers keep open.
 #[derive(Default)]
 pub(crate) struct CloseConditions {

@@ -1,155 +1,218 @@
-//! Limits the memory of unread data, and shares it between all connections of the process.
+//! Sizes the receive windows of an HTTP/2 connection. Pure.
 //!
-//! Data stays unread when its receiver blocks: a slow client, or an application that hangs. Each HTTP/2 stream may
-//! buffer one flow-control window. The more streams are blocked, the smaller the windows of all streams are, so that
-//! the process stays within its memory and serves the others. Another part of the budget lets the windows of sessions
-//! between clusters grow ([`growth`]).
+//! Data stays unread when its receiver blocks: a slow client, or an application that hangs. Each stream may buffer one
+//! window, and HTTP/2 sets one size for all streams of a connection. So a connection with a lasting backlog gets the
+//! small allowance of blocked streams, and all others keep their windows. Those of sessions between clusters grow with
+//! their link ([`growth`]).
 
 pub(crate) mod growth;
 
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::Instant;
+
+use crate::memory::{ALLOWANCE_MAX, ALLOWANCE_MIN, MemoryUsage};
 
 /// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with
 /// 64 KiB.
-pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
-/// The total bytes that blocked streams may buffer before windows shrink. It is a soft limit: 2,000 blocked streams
-/// buffer five times as much.
-const BUDGET: u32 = 16 * 1024 * 1024;
-/// Enough for messages and for the beginning of a body.
-pub(crate) const WINDOW_MIN: u32 = 16 * 1024;
-/// How long the windows stay small after most streams have resumed: each change costs a SETTINGS frame on every
-/// connection.
-const SMALL_FOR: Duration = Duration::from_secs(1);
-/// Delay before a change is retried on a connection whose peer has not acknowledged the last one.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How often streams that wait for data check their window while windows are small: the longest that one waits after a
-/// change.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(crate) const STREAM_WINDOW: u32 = ALLOWANCE_MAX as u32;
+/// The bytes that may be in flight on one client's connection. They also get credit if the budget is spent before they
+/// arrive. gRPC Java begins with 1 MiB.
+pub(crate) const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
+/// How long a backlog must last, or be gone, before the windows change. A fast reader pauses for less, and a slow one
+/// has its next data within a round trip.
+const BACKLOG_PATIENCE: Duration = Duration::from_millis(500);
+/// The number of transfers on one connection that may be part of a burst, which could spend the budget within that
+/// time. Their backlog counts at once.
+const CROWD_STREAMS: usize = 3;
+/// The most bytes that are added to a connection's window. HTTP/2 allows 2 GiB in all.
+const CONNECTION_CREDIT_MAX: usize = 1 << 30;
+/// The bytes that any connection may read while the container is full: one frame.
+pub(crate) const READABLE_MIN: usize = 16 * 1024;
 
-/// The number of streams whose receivers accept no data.
-static BLOCKED_STREAMS: AtomicUsize = AtomicUsize::new(0);
-/// The window of each stream.
-static WINDOW: LazyLock<watch::Sender<u32>> = LazyLock::new(|| watch::Sender::new(STREAM_WINDOW));
+/// The received data of one connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backlog {
+    /// The bytes that its streams have not read.
+    pub(crate) unread: usize,
+    /// The part of them in streams whose reader has not begun. Their frames wait in `h2`, where small ones take several
+    /// times their size, so they get no credit.
+    pub(crate) unclaimed: usize,
+    /// The bytes that have arrived since the last update. Their readers may not have run yet.
+    pub(crate) fresh: usize,
+    /// The number of streams that can receive data, and of those that have unread data.
+    pub(crate) streams: usize,
+    pub(crate) streams_with_unread: usize,
+    /// The number of streams that have recently received bulk data.
+    pub(crate) transfers: usize,
+    /// The extra bytes that the link needs in each stream's window.
+    pub(crate) growth: u32,
+}
 
-/// Counts a blocked stream until it is dropped.
-pub(crate) struct BlockedStream(());
+/// The limits on what the peer of a connection may send, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Windows {
+    pub(crate) stream: u32,
+    /// An addition to the connection's window that makes up for unread data, so that waiting streams do not block the
+    /// others.
+    pub(crate) connection_credit: u32,
+    /// How much more may be read from the socket if the container is full. It only stops a peer that has not applied a
+    /// smaller window yet, or ignores it.
+    pub(crate) readable: usize,
+}
 
-impl BlockedStream {
-    pub(crate) fn begin() -> Self {
-        let count = BLOCKED_STREAMS.fetch_add(1, Ordering::Relaxed) + 1;
-        // The size changes after each power of two.
-        if (count - 1).is_power_of_two() {
-            update();
+/// The state from which one connection's windows follow.
+#[derive(Default)]
+pub(crate) struct WindowPolicy {
+    is_backlogged: bool,
+    /// Since when all updates have contradicted `is_backlogged`.
+    contradicted_since: Option<Instant>,
+    /// The least unread bytes since the budget was spent.
+    unread_before_spent: usize,
+    /// The least unread bytes since the container became full.
+    unread_before_full: usize,
+}
+
+impl WindowPolicy {
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.is_backlogged
+    }
+
+    pub(crate) fn update(&mut self, backlog: Backlog, usage: &MemoryUsage, now: Instant) -> Windows {
+        self.judge(backlog, usage, now);
+        let mut allowance = if self.is_backlogged { usage.allowance() } else { usage.flowing_allowance() };
+        if backlog.transfers >= CROWD_STREAMS {
+            allowance = allowance.min(usage.transfer_allowance());
         }
-        Self(())
-    }
-}
+        let growth = if allowance == ALLOWANCE_MAX { backlog.growth } else { 0 };
 
-impl Drop for BlockedStream {
-    fn drop(&mut self) {
-        if BLOCKED_STREAMS.fetch_sub(1, Ordering::Relaxed).is_power_of_two() {
-            update();
+        // Without a budget, further unread data takes from the connection's window, which bounds it.
+        let unread_max = if usage.is_budget_spent() { self.unread_before_spent } else { CONNECTION_CREDIT_MAX };
+        let claimed = backlog.unread - backlog.unclaimed;
+        self.unread_before_spent = claimed.min(unread_max);
+        let credit = claimed.min(self.unread_before_spent + CONNECTION_WINDOW as usize);
+
+        let unread_max = if usage.is_full() { self.unread_before_full } else { usize::MAX };
+        self.unread_before_full = backlog.unread.min(unread_max);
+        let ceiling = self.unread_before_full + READABLE_MIN + backlog.streams * 2 * ALLOWANCE_MIN;
+
+        Windows {
+            stream: stream_window(allowance) + growth,
+            connection_credit: u32::try_from(credit).unwrap_or_default(),
+            readable: ceiling.saturating_sub(backlog.unread),
         }
     }
-}
 
-fn update() {
-    WINDOW.send_if_modified(|window| {
-        let next = window_for(BLOCKED_STREAMS.load(Ordering::Relaxed));
-        std::mem::replace(window, next) != next
-    });
-}
-
-fn window_for(blocked: usize) -> u32 {
-    let parts = u32::try_from(blocked.next_power_of_two()).unwrap_or(u32::MAX);
-    (BUDGET / parts).clamp(WINDOW_MIN, STREAM_WINDOW)
-}
-
-/// The window that the streams of one connection should have.
-pub(crate) struct FlowWindow {
-    /// The base window that all connections have, in bytes.
-    common: u32,
-    /// The extra bytes for this connection's bandwidth-delay product. `growth` delivers updates.
-    added: u32,
-    growth: Option<watch::Receiver<u32>>,
-}
-
-impl FlowWindow {
-    /// The window of a new connection.
-    pub(crate) fn current() -> Self {
-        Self { common: *WINDOW.borrow(), added: 0, growth: None }
-    }
-
-    pub(crate) fn bytes(&self) -> u32 {
-        self.common + self.added
-    }
-
-    /// Enables window growth. Returns the channel that sets how many bytes are added to the base window.
-    pub(crate) fn enable_growth(&mut self) -> watch::Sender<u32> {
-        let (added, growth) = watch::channel(0);
-        self.growth = Some(growth);
-        added
-    }
-
-    /// Resolves when the window has to be set again. `is_set` says whether `h2` accepted the last change: it refuses a
-    /// change until the peer has acknowledged the previous one.
-    pub(crate) async fn next_window(mut self, is_set: bool) -> Self {
-        let grown = async { self.growth.as_mut()?.changed().await.ok() };
-        tokio::select! {
-            common = wait_for_base_window_change(self.common) => self.common = common,
-            Some(()) = grown => {}
-            () = sleep(AGAIN_AFTER), if !is_set => {}
+    fn judge(&mut self, backlog: Backlog, usage: &MemoryUsage, now: Instant) {
+        let waiting = backlog.unread.saturating_sub(backlog.fresh);
+        let has_backlog = waiting >= usage.allowance() / 4;
+        if has_backlog == self.is_backlogged {
+            self.contradicted_since = None;
+            return;
         }
-        self.added = self.growth.as_mut().map_or(0, |growth| *growth.borrow_and_update());
-        self
-    }
-}
-
-/// Waits until the process-wide base window differs from `window`, and returns the new size.
-async fn wait_for_base_window_change(window: u32) -> u32 {
-    let mut windows = WINDOW.subscribe();
-    loop {
-        let next = windows.wait_for(|next| *next != window).await.map(|next| *next);
-        let Ok(next) = next else { return std::future::pending().await };
-        if next < window {
-            return next;
-        }
-        let smaller = timeout(SMALL_FOR, windows.wait_for(|next| *next < window)).await;
-        match smaller.map(|next| next.map(|next| *next)) {
-            Ok(Ok(next)) => return next,
-            Ok(Err(_)) => return std::future::pending().await,
-            Err(_) if *windows.borrow() == next => return next,
-            Err(_) => {}
+        let since = *self.contradicted_since.get_or_insert(now);
+        if now - since >= BACKLOG_PATIENCE || (has_backlog && backlog.streams_with_unread >= CROWD_STREAMS) {
+            self.is_backlogged = has_backlog;
+            self.contradicted_since = None;
         }
     }
 }
 
-/// Resolves a moment after windows have become small, or after this is called if they are.
-pub(crate) fn are_small() -> impl Future<Output = ()> + Send + Sync {
-    let mut windows = WINDOW.subscribe();
-    async move {
-        // The sender is static.
-        let _ = windows.wait_for(|window| *window < STREAM_WINDOW).await.is_ok();
-        sleep(LOOK_EVERY).await;
-    }
+/// Rounds `allowance` down to a power of two, because each change of the window costs a SETTINGS frame.
+pub(crate) fn stream_window(allowance: usize) -> u32 {
+    1 << allowance.ilog2()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const MIB: usize = 1 << 20;
+    const CALM: MemoryUsage =
+        MemoryUsage { size: 256 * MIB, other: Some(10 << 20), buffered: 0, open: 10, blocked: 0, transfers: 0 };
+    /// Streams of other connections are blocked.
+    const CROWDED: MemoryUsage = MemoryUsage { buffered: 50 * MIB, open: 300, blocked: 300, transfers: 340, ..CALM };
+    const FULL: MemoryUsage = MemoryUsage { buffered: 220 * MIB, ..CROWDED };
+    const SMALL_WINDOW: u32 = 16 * 1024;
+
+    fn waiting(unread: usize) -> Backlog {
+        Backlog { unread, streams: 1, streams_with_unread: 1, ..Backlog::default() }
+    }
+
+    /// Updates a new policy with each backlog in turn, 250 ms apart, and returns the streams' windows.
+    fn stream_windows<const N: usize>(usage: MemoryUsage, backlogs: [Backlog; N]) -> [u32; N] {
+        let mut policy = WindowPolicy::default();
+        let mut now = Instant::now();
+        backlogs.map(|backlog| {
+            now += BACKLOG_PATIENCE / 2;
+            policy.update(backlog, &usage, now).stream
+        })
+    }
+
     #[test]
-    fn stream_window_shrinks_as_more_streams_block() {
-        assert_eq!([0, 1, 16].map(window_for), [STREAM_WINDOW; 3]);
-        assert_eq!([17, 32, 33, 450].map(window_for), [1 << 19, 1 << 19, 1 << 18, 1 << 15]);
-        assert_eq!(window_for(usize::MAX / 4), WINDOW_MIN);
-        // However fast they come, and if each fills its window at once.
-        let all: u64 = (1..=2_000).map(|waiting| u64::from(window_for(waiting))).sum();
-        assert!(all <= 5 * u64::from(BUDGET), "{all}");
+    fn connection_whose_readers_keep_up_has_its_window_beside_blocked_streams() {
+        let busy = Backlog {
+            unread: 4 * MIB,
+            unclaimed: 0,
+            fresh: 4 * MIB,
+            streams: 50,
+            streams_with_unread: 50,
+            transfers: 40,
+            growth: 3 * STREAM_WINDOW,
+        };
+        assert_eq!(stream_windows(CROWDED, [busy; 5]), [4 * STREAM_WINDOW; 5]);
+        let pausing = [MIB, MIB, 0, MIB, MIB].map(waiting);
+        assert_eq!(stream_windows(CROWDED, pausing), [STREAM_WINDOW; 5]);
+    }
+
+    #[test]
+    fn many_transfers_share_their_windows_before_any_blocks() {
+        let burst = MemoryUsage { transfers: 700, ..CALM };
+        let flowing = |transfers| [Backlog { transfers, ..Backlog::default() }];
+        assert_eq!(stream_windows(burst, flowing(25)), [64 * 1024]);
+        assert_eq!(stream_windows(burst, flowing(2)), [STREAM_WINDOW]);
+    }
+
+    #[test]
+    fn lasting_backlog_shrinks_the_window_until_it_is_gone() {
+        let windows = stream_windows(CROWDED, [MIB, MIB, MIB, 0, 20_000, 0, 0, 0].map(waiting));
+        assert_eq!(windows.map(|window| window == SMALL_WINDOW), [false, false, true, true, true, true, true, false]);
+        assert_eq!(stream_windows(CROWDED, [Backlog { streams_with_unread: 3, ..waiting(MIB) }]), [SMALL_WINDOW]);
+    }
+
+    #[test]
+    fn backlog_keeps_a_grown_window_while_memory_is_plenty() {
+        let slow = Backlog { growth: 7 * STREAM_WINDOW, ..waiting(8 * MIB) };
+        assert_eq!(
+            stream_windows(MemoryUsage { buffered: 8 * MIB, blocked: 1, ..CALM }, [slow; 4]),
+            [8 * STREAM_WINDOW; 4]
+        );
+    }
+
+    #[test]
+    fn connection_gets_credit_for_unread_data_only_within_the_budget() {
+        let mut policy = WindowPolicy::default();
+        let mut credit = |unread, usage| policy.update(waiting(unread), &usage, Instant::now()).connection_credit >> 20;
+        let spent = MemoryUsage { buffered: 100 * MIB, ..CROWDED };
+        assert_eq!([credit(30 * MIB, CROWDED), credit(40 * MIB, spent), credit(20 * MIB, spent)], [30, 34, 20]);
+        assert_eq!(credit(0, CALM), 0);
+    }
+
+    #[test]
+    fn streams_that_wait_for_their_upstream_get_no_credit() {
+        let backlog = Backlog { unclaimed: 3 * MIB, ..waiting(5 * MIB) };
+        assert_eq!(WindowPolicy::default().update(backlog, &CALM, Instant::now()).connection_credit >> 20, 2);
+    }
+
+    #[test]
+    fn full_container_stops_only_a_connection_whose_backlog_outgrows_the_smallest_windows() {
+        let mut policy = WindowPolicy::default();
+        let mut update =
+            |unread, usage| policy.update(Backlog { streams: 100, ..waiting(unread) }, &usage, Instant::now());
+        update(20 * MIB, CROWDED);
+        let obedient = update(20 * MIB + 100 * ALLOWANCE_MIN, FULL);
+        assert!(obedient.stream as usize == ALLOWANCE_MIN && obedient.readable > 0, "{obedient:?}");
+        assert_eq!(update(21 * MIB, FULL).readable, 0);
+        assert!(update(20 * MIB, FULL).readable > 0);
     }
 }

@@ -27,6 +27,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::memory::OpenStream;
 use crate::metrics::{Direction, DirectionLabels, FailureReason, Metrics};
 
 /// The minimum interval between two log lines about one limit.
@@ -160,7 +161,7 @@ impl ConnectionLimit {
         counts.total += 1;
         self.shares().for_each(|(name, _)| *counts.by_share.entry(name.clone()).or_default() += 1);
         self.state.open.inc();
-        Ok(ConnectionPermit { limit: self.clone(), source })
+        Ok(ConnectionPermit { limit: self.clone(), source, _memory: OpenStream::begin() })
     }
 
     fn shares(&self) -> impl Iterator<Item = &NamedLimit> {
@@ -234,6 +235,7 @@ impl LimiterState {
 pub struct ConnectionPermit {
     limit: ConnectionLimit,
     source: SourcePrefix,
+    _memory: OpenStream,
 }
 
 impl ConnectionPermit {

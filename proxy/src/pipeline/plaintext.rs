@@ -12,6 +12,7 @@ use super::authorize::{AccessChanges, LocalEndpoints, OpenCall};
 use super::classify::{Detected, Detector, guard_stream, only_tls};
 use super::context::{ApplicationPort, Connection};
 use crate::http::server::{DownstreamProtocol, HEAD_WITHIN};
+use crate::memory;
 use crate::metrics::FailureReason;
 use crate::net::copy::{CloseConditions, copy};
 use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
@@ -101,6 +102,7 @@ async fn detect_protocol(
         plane.metrics().count_refusal(FailureReason::Policy);
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     })?;
+    memory::admit_stream().inspect_err(|_| reset_on_close(stream.socket())).map_err(io::Error::other)?;
     let callers = &connection.listener.callers;
     let caller = connection.peer.remote_address();
     let application = callers.connect(caller, target.application, Keepalive::DEFAULT, CONNECT_WITHIN).await;

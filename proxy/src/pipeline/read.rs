@@ -14,6 +14,7 @@ use crate::http::head::{BadRequest, requested};
 use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass};
 use crate::http::{RequestBody, absolute_form};
+use crate::memory;
 
 /// Validates and normalizes the head of a new request, and fills in `exchange`.
 pub(super) fn read_request_head(
@@ -21,6 +22,8 @@ pub(super) fn read_request_head(
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<(), Error> {
+    // The connection of a refused client takes memory too.
+    memory::admit_stream().inspect_err(|_| record.ends_connection = true)?;
     let request = &mut exchange.request;
     exchange.permit = connection.listener.request_permit(&connection.peer)?;
     if let Some(permit) = &exchange.permit {

@@ -105,7 +105,8 @@ impl Http1BodyWriter {
             let Poll::Ready(frame) = frame else {
                 let flushed = channel.lock().poll_flush(cx);
                 if flushed.is_pending() && !has_room {
-                    self.supply.wait(cx);
+                    let queued = channel.lock().queued_len();
+                    self.supply.wait(cx, queued);
                 }
                 ready!(flushed).map_err(Http1SendError::Write)?;
                 if has_room {

@@ -14,15 +14,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 use super::framing::{BodyFrame, Decoder, Framing, FramingError};
+use crate::memory;
 use crate::net::socket::{BoxedStream, Prefixed};
 use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
 const HEAD_READ: usize = 4 * 1024;
-/// The most bytes of a body that are read at once.
+/// The most bytes of a body that are read or written at once. The memory budget may allow less.
 const BODY_READ_MAX: usize = 64 * 1024;
 /// The largest buffer that an idle connection keeps, enough for most heads.
 const KEPT_MAX: usize = 1024;
+/// The largest output buffer that a message keeps between two writes. A stream of events may then rest for hours.
+const OUTPUT_KEPT_MAX: usize = 4 * 1024;
 /// Data up to this size is copied into the output buffer, and written together with the preceding bytes.
 const COPIED_MAX: usize = 4 * 1024;
 
@@ -68,6 +71,26 @@ fn wait(waiting: &mut Option<Waker>, cx: &Context<'_>) {
     if !waiting.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
         *waiting = Some(cx.waker().clone());
     }
+}
+
+fn buffer_len_max() -> usize {
+    BODY_READ_MAX.min(memory::usage().allowance())
+}
+
+/// Reads about `wanted` bytes into `input`. A buffer that stays mostly empty is replaced by one that fits, because its
+/// data may wait for long, and so may the connection.
+fn poll_read_bulk(
+    io: &mut BoxedStream,
+    cx: &mut Context<'_>,
+    input: &mut BytesMut,
+    wanted: usize,
+) -> Poll<io::Result<usize>> {
+    input.reserve(wanted);
+    let read = poll_read_buf(Pin::new(io), cx, input);
+    if input.len() < input.capacity() / 2 {
+        *input = BytesMut::from(&input[..]);
+    }
+    read
 }
 
 /// A channel, shared by the participants of an exchange.
@@ -124,11 +147,10 @@ impl Channel {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let wanted = if self.is_bulk { BODY_READ_MAX } else { self.body.wanted().min(BODY_READ_MAX) };
+        let wanted = if self.is_bulk { usize::MAX } else { self.body.wanted() };
         let Some(io) = &mut self.io else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
         let count = if wanted > HEAD_READ {
-            self.input.reserve(wanted);
-            ready!(poll_read_buf(Pin::new(io), cx, &mut self.input))?
+            ready!(poll_read_bulk(io, cx, &mut self.input, wanted.min(buffer_len_max())))?
         } else {
             // Read through a stack buffer, so that idle connections keep no heap buffer.
             let mut space = [const { MaybeUninit::uninit() }; HEAD_READ];
@@ -175,7 +197,14 @@ impl Channel {
 
     /// Whether more data can be queued.
     pub(super) fn has_room(&self) -> bool {
-        self.data.is_empty() && self.end.is_empty() && self.output.len() < BODY_READ_MAX
+        self.data.is_empty()
+            && self.end.is_empty()
+            && (self.output.len() < HEAD_READ || self.output.len() < buffer_len_max())
+    }
+
+    /// The number of bytes that wait to be written.
+    pub(super) fn queued_len(&self) -> usize {
+        self.output.len() + self.data.len()
     }
 
     /// Writes all queued data.
@@ -204,9 +233,13 @@ impl Channel {
             output.advance(of_output);
             count -= of_output;
             let of_data = count.min(data.len());
-            data.advance(of_data);
+            // Unlike `advance`, this frees the buffer with its last byte.
+            drop(data.split_to(of_data));
             let rest: &'static [u8] = end;
             *end = &rest[count - of_data..];
+        }
+        if self.output.try_reclaim(OUTPUT_KEPT_MAX + 1) {
+            self.output = BytesMut::new();
         }
         self.io()?.poll_flush(cx)
     }
@@ -215,6 +248,10 @@ impl Channel {
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyReadError>> {
         loop {
             let part = self.body.decode(&mut self.input, self.is_over)?;
+            if self.is_bulk && self.input.is_empty() {
+                // Even an empty rest would keep the whole buffer alive.
+                self.input = BytesMut::new();
+            }
             if part.is_some() || self.body.is_ended() {
                 return Poll::Ready(Ok(part));
             }

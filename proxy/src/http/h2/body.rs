@@ -9,11 +9,13 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use super::data::DataReader;
-use super::flow::{SessionFlow, StreamMeter};
+use super::flow::StreamMeter;
+use super::queue::SendQueue;
+use super::window::Inflow;
 use crate::http::Body;
 use crate::http::body::{BodyError, FORBIDDEN_RESET};
 use crate::http::unsent::{SendProgress, Supply};
@@ -32,11 +34,11 @@ pub struct Http2BodyReader {
 }
 
 impl Http2BodyReader {
-    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, flow: Option<&Arc<SessionFlow>>) -> Self {
+    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, inflow: &Arc<Inflow>) -> Self {
         // `h2` checks the length against the data received.
         let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         let remaining = if stream.is_end_stream() { Some(0) } else { declared() };
-        Self { data: DataReader::new(stream, flow.map(|flow| StreamMeter::new(flow, remaining))), remaining }
+        Self { data: DataReader::new(stream, inflow, remaining), remaining }
     }
 
     /// Buffers small frames that arrive while the body is not being read.
@@ -79,6 +81,7 @@ pub(super) enum Http2SendError {
 pub(super) struct Http2BodyWriter {
     supply: Supply,
     stream: SendStream<Bytes>,
+    queue: SendQueue,
     /// Data that waits for flow-control capacity, and whether it is the last.
     data: Option<(Bytes, bool)>,
     broken: Option<Box<Broken>>,
@@ -91,9 +94,8 @@ struct Broken {
 }
 
 impl Http2BodyWriter {
-    pub(super) fn new(body: Body, stream: SendStream<Bytes>, flow: Option<&Arc<SessionFlow>>) -> Self {
-        let meter = flow.map(|flow| StreamMeter::new(flow, body.size_hint().exact()));
-        Self { supply: Supply::new(body), stream, data: None, broken: None, meter }
+    pub(super) fn new(body: Body, stream: SendStream<Bytes>, meter: Option<StreamMeter>) -> Self {
+        Self { supply: Supply::new(body), stream, queue: SendQueue::default(), data: None, broken: None, meter }
     }
 
     pub(super) fn progress(&self) -> SendProgress {
@@ -111,7 +113,7 @@ impl Http2BodyWriter {
             if self.data.is_some() {
                 let room = self.poll_room(cx);
                 if room.is_pending() {
-                    self.supply.wait(cx);
+                    self.supply.wait(cx, 0);
                 }
                 ready!(room)?;
             }
@@ -120,6 +122,10 @@ impl Http2BodyWriter {
                 if is_last {
                     return Poll::Ready(Ok(()));
                 }
+            }
+            if self.queue.poll_room(cx).is_pending() {
+                self.supply.wait(cx, 0);
+                return Poll::Pending;
             }
             let Poll::Ready(frame) = self.supply.poll_frame(cx) else {
                 // The peer may not want the rest.
@@ -132,6 +138,7 @@ impl Http2BodyWriter {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
                         self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
+                        let data = self.queue.count(data);
                         let is_last = self.supply.is_end_stream();
                         if data.is_empty() || (is_last && data.len() <= SMALL_MAX) {
                             self.stream.send_data(data, is_last)?;

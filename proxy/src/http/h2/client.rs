@@ -1,5 +1,6 @@
 //! Sends concurrent requests on an HTTP/2 connection.
 
+use std::future::poll_fn;
 use std::mem::replace;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use super::ping::Pinger;
 use super::transport::{Http2Transport, PeerLiveness};
 use super::tunnel::Http2Tunnel;
 use super::wear::{self, WornSignal};
+use super::window::{Inflow, ReceiveWindows};
 use crate::http::body::{BodyError, IncomingBody};
 use crate::http::interim::Hold;
 use crate::http::server::{
@@ -27,9 +29,7 @@ use crate::http::server::{
 use crate::http::unsent::{Rest, SendProgress, send_on};
 use crate::http::upgrade::UpgradeSender;
 use crate::http::{Body, Interims};
-use crate::net::flow_control::FlowWindow;
 use crate::net::socket::BoxedStream;
-use crate::on_wake::OnWake;
 
 /// Why no response came.
 #[derive(Debug)]
@@ -60,30 +60,28 @@ impl Http2RequestError {
 /// A connection, which its task has to drive.
 pub(crate) struct Http2ClientConnection {
     connection: h2::client::Connection<Http2Transport, Bytes>,
-    window: FlowWindow,
+    windows: ReceiveWindows,
     liveness: Arc<PeerLiveness>,
-    flow: Option<Arc<SessionFlow>>,
+    inflow: Arc<Inflow>,
 }
 
 impl Http2ClientConnection {
     /// Takes the connection's ping handle. The flow-control windows grow only while it sends pings.
     pub(crate) fn take_pinger(&mut self) -> Pinger {
-        Pinger::new(self.connection.ping_pong(), self.liveness.clone(), self.flow.take(), &mut self.window)
+        Pinger::new(self.connection.ping_pong(), self.liveness.clone(), &self.inflow)
     }
 
     /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
-        let Self { mut connection, window, .. } = self;
-        let mut resizing = OnWake::new(window.next_window(true));
-        loop {
-            let window = tokio::select! {
-                biased;
-                ended = &mut connection => return ended,
-                window = &mut resizing => window,
-            };
-            let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
-            resizing = OnWake::new(window.next_window(is_set));
-        }
+        let Self { mut connection, mut windows, .. } = self;
+        let running = poll_fn(|cx| {
+            let ended = Pin::new(&mut connection).poll(cx);
+            if ended.is_pending() {
+                windows.adjust(cx, &mut connection);
+            }
+            ended
+        });
+        running.await
     }
 }
 
@@ -100,7 +98,7 @@ pub(crate) enum ServerKind {
 #[derive(Clone)]
 pub(crate) struct Sender {
     requests: SendRequest<Bytes>,
-    flow: Option<Arc<SessionFlow>>,
+    inflow: Arc<Inflow>,
     worn: WornSignal,
 }
 
@@ -112,14 +110,15 @@ impl Sender {
         configure: impl FnOnce(&mut Builder),
     ) -> Result<(Self, Http2ClientConnection), h2::Error> {
         let (io, worn) = wear::watch_client(io);
-        let (io, liveness) = Http2Transport::new(io, !matches!(server, ServerKind::Application));
-        let flow = if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None };
+        let is_session = !matches!(server, ServerKind::Application);
+        let inflow = Inflow::new(if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None });
+        let (io, liveness) = Http2Transport::new(io, is_session, inflow.clone());
         let mut builder = Builder::new();
-        let window = FlowWindow::current();
+        let windows = ReceiveWindows::new(inflow.clone(), SHARED_WINDOW);
         builder
             .enable_push(false)
-            .initial_window_size(window.bytes())
-            .initial_connection_window_size(SHARED_WINDOW)
+            .initial_window_size(windows.stream_window())
+            .initial_connection_window_size(windows.connection_window())
             .max_header_list_size(SHARED_HEADER_LIST_BYTES_MAX)
             .max_concurrent_reset_streams(RESETS_REMEMBERED_MAX)
             .reset_stream_duration(RESETS_REMEMBERED_FOR)
@@ -127,7 +126,10 @@ impl Sender {
             .max_send_buffer_size(SHARED_SEND_BUFFER);
         configure(&mut builder);
         let (requests, connection) = builder.handshake(io).await?;
-        Ok((Self { requests, flow: flow.clone(), worn }, Http2ClientConnection { connection, window, liveness, flow }))
+        Ok((
+            Self { requests, inflow: inflow.clone(), worn },
+            Http2ClientConnection { connection, windows, liveness, inflow },
+        ))
     }
 
     /// Whether the connection takes further requests. A [worn](wear) one only finishes its streams.
@@ -158,7 +160,10 @@ impl Sender {
         let outgoing = match is_over {
             _ if is_connect => PendingBody::Tunnel(stream),
             true => PendingBody::Nothing,
-            false => PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, self.flow.as_ref()))),
+            false => {
+                let meter = self.inflow.meter(body.size_hint().exact());
+                PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, meter)))
+            }
         };
         let is_queued = self.requests.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
         Ok(ClientExchange {
@@ -167,7 +172,7 @@ impl Sender {
             queued: is_queued.then_some(self.requests),
             hold,
             interims,
-            flow: self.flow,
+            inflow: self.inflow,
         })
     }
 }
@@ -187,14 +192,14 @@ pub(crate) struct ClientExchange {
     queued: Option<SendRequest<Bytes>>,
     hold: Hold,
     interims: Option<Interims>,
-    flow: Option<Arc<SessionFlow>>,
+    inflow: Arc<Inflow>,
 }
 
 impl Future for ClientExchange {
     type Output = Result<Response<Body>, Http2RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { response, outgoing, queued, hold, interims, flow } = &mut *self;
+        let Self { response, outgoing, queued, hold, interims, inflow } = &mut *self;
         // If the connection takes no more requests, this one may be on it nevertheless.
         queued.take_if(|sender| sender.poll_ready(cx).is_ready());
         let has_come = loop {
@@ -226,18 +231,14 @@ impl Future for ClientExchange {
         let (mut parts, incoming) = response.into_parts();
         let answering = match replace(outgoing, PendingBody::Nothing) {
             PendingBody::Tunnel(stream) if parts.status.is_success() => {
-                UpgradeSender::new(&mut parts.extensions).complete(Box::new(Http2Tunnel::new(
-                    stream,
-                    incoming,
-                    flow.as_ref(),
-                    None,
-                )));
+                UpgradeSender::new(&mut parts.extensions)
+                    .complete(Box::new(Http2Tunnel::new(stream, incoming, inflow, None)));
                 return Poll::Ready(Ok(Response::from_parts(parts, Body::empty())));
             }
             PendingBody::Body(sending) if !hold.is_on() => Some(send_on(sending)),
             PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Nothing => None,
         };
-        let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow.as_ref())));
+        let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, inflow)));
         let body = if let Some(answering) = answering { body.hold_until_end(answering) } else { body };
         Poll::Ready(Ok(Response::from_parts(parts, body)))
     }

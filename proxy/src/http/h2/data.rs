@@ -1,6 +1,6 @@
 //! The incoming data of an HTTP/2 stream.
 
-use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
@@ -9,8 +9,7 @@ use h2::RecvStream;
 use http::HeaderMap;
 
 use super::flow::StreamMeter;
-use crate::net::flow_control::{self, WINDOW_MIN};
-use crate::on_wake::OnWake;
+use super::window::{Inflow, InflowEntry};
 
 /// Frames up to this size cost `h2` more than their bytes while they are queued.
 const MESSAGE_MAX: usize = 1024;
@@ -26,16 +25,17 @@ pub(super) struct DataReader {
     end: Option<Result<(), h2::Error>>,
     /// Measures the stream. Only set on sessions between clusters.
     meter: Option<StreamMeter>,
-    /// Bytes that were released.
-    released: usize,
-    small_windows: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    entry: InflowEntry,
 }
 
 impl DataReader {
-    pub(super) fn new(stream: RecvStream, mut meter: Option<StreamMeter>) -> Self {
+    /// `length` is the length that the message declares.
+    pub(super) fn new(mut stream: RecvStream, inflow: &Arc<Inflow>, length: Option<u64>) -> Self {
+        let entry = inflow.add_stream(&mut stream);
+        let mut meter = inflow.meter(length);
         meter.iter_mut().for_each(|meter| meter.set_may_have_unread(true));
         let joined = BytesMut::new();
-        Self { stream, joined, has_messages: false, end: None, meter, released: 0, small_windows: None }
+        Self { stream, joined, has_messages: false, end: None, meter, entry }
     }
 
     /// Joins small frames that arrive while the stream is not being read: `h2` closes a connection on which too many
@@ -60,9 +60,6 @@ impl DataReader {
         if self.end.is_none() {
             let data = self.poll_stream(cx);
             self.meter.iter_mut().for_each(|meter| meter.set_may_have_unread(matches!(data, Poll::Ready(Some(Ok(_))))));
-            if data.is_pending() && self.released >= WINDOW_MIN as usize {
-                self.keep_window_open(cx);
-            }
             if let Some(data) = ready!(data) {
                 return Poll::Ready(Some(data));
             }
@@ -70,32 +67,8 @@ impl DataReader {
         Poll::Ready(self.end.replace(Ok(())).and_then(Result::err).map(Err))
     }
 
-    /// `h2` sends a `WINDOW_UPDATE` only when the released bytes reach a third of the window, and checks that only on a
-    /// release. If the window shrinks below them, the peer could send nothing, and nothing would be released again.
-    fn keep_window_open(&mut self, cx: &mut Context<'_>) {
-        loop {
-            if self.small_windows.is_none() {
-                // Release before the first wait too, because the window may have shrunk while the reader was busy.
-                self.release(0);
-            }
-            let waiting = self.small_windows.get_or_insert_with(|| {
-                let flow = self.meter.as_ref().map(|meter| meter.flow().clone());
-                Box::pin(OnWake::new(async move {
-                    let Some(flow) = flow else { return flow_control::are_small().await };
-                    tokio::select! {
-                        () = flow_control::are_small() => {}
-                        () = flow.window_shrunk.notified() => {}
-                    }
-                }))
-            });
-            if waiting.as_mut().poll(cx).is_pending() {
-                return;
-            }
-            self.small_windows = None;
-        }
-    }
-
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        self.entry.claim();
         let data = ready!(self.stream.poll_data(cx));
         if let Some(Ok(data)) = &data {
             self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
@@ -106,7 +79,6 @@ impl DataReader {
 
     /// Releases `count` bytes of flow-control capacity.
     pub(super) fn release(&mut self, count: usize) {
-        self.released = self.released.saturating_add(count);
         if let Some(meter) = &self.meter {
             meter.flow().consumed.fetch_add(count as u64, Ordering::Relaxed);
         }
@@ -168,7 +140,7 @@ mod tests {
         let mut connection = opening.await.expect("a connection");
         let (request, _respond) = connection.accept().await.expect("a request").expect("valid");
         let serving = tokio::spawn(async move { connection.accept().await.is_none() });
-        let mut data = DataReader::new(request.into_body(), None);
+        let mut data = DataReader::new(request.into_body(), &Inflow::new(None), None);
         assert_eq!(poll_fn(|cx| data.poll(cx)).await.expect("data").expect("unbroken"), MESSAGE);
         let rest = (MESSAGES - 1) * MESSAGE.len();
         let joined = poll_fn(|cx| {

@@ -36,8 +36,6 @@ pub(crate) struct SessionFlow {
     pub(super) streams_with_unread: AtomicU64,
     /// Notified when a stream reaches [`LONG_STREAM_BYTES`].
     pub(super) long_stream_detected: Notify,
-    /// Notified when the windows may have shrunk.
-    pub(super) window_shrunk: Notify,
     /// The number of open streams that have reached [`LONG_STREAM_BYTES`].
     long_streams: AtomicU64,
     had_long_stream: AtomicBool,

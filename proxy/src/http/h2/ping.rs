@@ -8,21 +8,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use h2::{Ping, PingPong};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::flow::SessionFlow;
 use super::transport::PeerLiveness;
-use crate::net::flow_control::FlowWindow;
+use super::window::Inflow;
+use crate::memory;
 use crate::net::flow_control::growth::{BUDGET, BdpSample, WindowGrowth};
 
 /// The ping interval during a bulk transfer. It is short so that the window keeps up with TCP slow start.
 const BUSY_PING_INTERVAL: Duration = Duration::from_millis(25);
 /// The maximum ping interval while the flow-control windows are larger than their default.
 const GROWN_PING_INTERVAL_MAX: Duration = Duration::from_millis(250);
-/// The number of pings until a window reduction has taken effect: its SETTINGS frame may have to wait until the
-/// previous SETTINGS frame is acknowledged.
-const SETTLING_PINGS: u8 = 4;
 
 /// A period without activity from the peer while a ping is outstanding.
 #[derive(Clone, Copy)]
@@ -44,26 +41,19 @@ pub(crate) struct Pinger {
 struct WindowTuning {
     flow: Arc<SessionFlow>,
     growth: WindowGrowth<'static>,
-    extra_window: watch::Sender<u32>,
+    inflow: Arc<Inflow>,
     /// The time of the last sample, and the bytes consumed until then.
     last_sample: (Instant, u64),
     is_busy: bool,
-    settling_pings_left: u8,
 }
 
 impl Pinger {
-    /// Creates a pinger. If `flow` is set, the ping samples are used to grow `window`.
-    pub(super) fn new(
-        pings: Option<PingPong>,
-        liveness: Arc<PeerLiveness>,
-        flow: Option<Arc<SessionFlow>>,
-        window: &mut FlowWindow,
-    ) -> Self {
-        let tuning = flow.map(|flow| {
+    /// Creates a pinger. On a session between clusters, its samples grow the windows of `inflow`.
+    pub(super) fn new(pings: Option<PingPong>, liveness: Arc<PeerLiveness>, inflow: &Arc<Inflow>) -> Self {
+        let tuning = inflow.session.clone().map(|flow| {
             let growth = WindowGrowth::new(&BUDGET);
-            let extra_window = window.enable_growth();
             let last_sample = (Instant::now(), 0);
-            Box::new(WindowTuning { flow, growth, extra_window, last_sample, is_busy: false, settling_pings_left: 0 })
+            Box::new(WindowTuning { flow, growth, inflow: inflow.clone(), last_sample, is_busy: false })
         });
         Self { pings, liveness, tuning }
     }
@@ -116,7 +106,7 @@ impl Pinger {
         }
         tokio::select! {
             () = usual => {}
-            () = sleep(GROWN_PING_INTERVAL_MAX), if tuning.growth.is_active() || tuning.settling_pings_left > 0 => {}
+            () = sleep(GROWN_PING_INTERVAL_MAX), if tuning.growth.is_active() => {}
             () = tuning.flow.long_stream_detected.notified() => tuning.last_sample = tuning.current_sample(),
         }
     }
@@ -148,16 +138,7 @@ impl WindowTuning {
         let sample =
             BdpSample { bytes: consumed - consumed_before, elapsed: now - before, round_trip, buffering_streams };
         self.is_busy = sample.is_busy() && self.flow.has_long_stream();
-        if self.settling_pings_left > 0 {
-            self.settling_pings_left -= 1;
-            self.flow.window_shrunk.notify_waiters();
-        }
-        let added = self.growth.update(sample, now);
-        self.extra_window.send_if_modified(|before| {
-            if added < *before {
-                self.settling_pings_left = SETTLING_PINGS;
-            }
-            std::mem::replace(before, added) != added
-        });
+        let growth_max = memory::usage().optional_budget() as u64;
+        self.inflow.set_growth(self.growth.update(sample, growth_max, now));
     }
 }

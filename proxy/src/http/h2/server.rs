@@ -14,23 +14,24 @@ use http_body::Body as _;
 use tokio::time::sleep;
 
 use super::body::{Http2BodyReader, Http2BodyWriter};
-use super::flow::SessionFlow;
 use super::ping::Pinger;
 use super::transport::Http2Transport;
 use super::tunnel::Http2Tunnel;
+use super::window::{Inflow, ReceiveWindows};
 use super::{authority, wear};
 use crate::http::body::IncomingBody;
 use crate::http::idle::watched;
 use crate::http::interim::expects;
 use crate::http::server::{
-    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, IdleDeadline, PING_EVERY,
-    PeerKind, RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
+    Answering, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, IdleDeadline, PING_EVERY, PeerKind,
+    RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
     SHARED_FRAME_MAX, SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX,
     SHARED_SEND_BUFFER, SHARED_WINDOW, SINGLE_CLIENT_STREAMS_MAX, SMALL_FRAMES_BUDGET, STREAMS_MAX,
 };
 use crate::http::upgrade::UpgradeSender;
 use crate::http::{Interims, RequestBody, date};
-use crate::net::flow_control::FlowWindow;
+use crate::memory::OpenStream;
+use crate::net::flow_control::CONNECTION_WINDOW;
 use crate::net::socket::BoxedStream;
 use crate::on_wake::OnWake;
 
@@ -39,17 +40,19 @@ struct ServerStreams {
     open: AtomicUsize,
     /// The time since the last stream ended.
     waiting: IdleDeadline,
-    /// The stream statistics. Only set if the client is a data plane of another cluster.
-    flow: Option<Arc<SessionFlow>>,
+    inflow: Arc<Inflow>,
 }
 
 /// Counts a stream.
-pub(super) struct OpenStreamGuard(Arc<ServerStreams>);
+pub(super) struct OpenStreamGuard {
+    streams: Arc<ServerStreams>,
+    _memory: OpenStream,
+}
 
 impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
-        if self.0.open.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.waiting.begin();
+        if self.streams.open.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.streams.waiting.begin();
         }
     }
 }
@@ -57,7 +60,7 @@ impl Drop for OpenStreamGuard {
 impl ServerStreams {
     fn add_stream(self: &Arc<Self>) -> OpenStreamGuard {
         self.open.fetch_add(1, Ordering::AcqRel);
-        OpenStreamGuard(self.clone())
+        OpenStreamGuard { streams: self.clone(), _memory: OpenStream::begin() }
     }
 
     /// Resolves when the client has had no stream for too long.
@@ -80,7 +83,7 @@ fn error_resets_max(carries: PeerKind) -> usize {
     if carries.is_session() { SHARED_RESETS_PROVOKED_MAX } else { RESETS_PROVOKED_MAX }
 }
 
-fn builder(carries: PeerKind, window: u32) -> Builder {
+fn builder(carries: PeerKind, windows: &ReceiveWindows) -> Builder {
     let is_shared = carries.is_session();
     let choose = |shared, own| if is_shared { shared } else { own };
     let choose_size = |shared: usize, own: usize| if is_shared { shared } else { own };
@@ -93,8 +96,8 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
         .reset_stream_duration(RESETS_REMEMBERED_FOR)
         .max_pending_accept_reset_streams(choose_size(SHARED_RESETS_PENDING_MAX, RESETS_PENDING_MAX))
         .max_local_error_reset_streams(Some(error_resets_max(carries)))
-        .initial_window_size(window)
-        .initial_connection_window_size(choose(SHARED_WINDOW, CONNECTION_WINDOW))
+        .initial_window_size(windows.stream_window())
+        .initial_connection_window_size(windows.connection_window())
         .max_frame_size(choose(SHARED_FRAME_MAX, FRAME_MAX))
         .max_send_buffer_size(choose_size(SHARED_SEND_BUFFER, SEND_BUFFER));
     if !is_shared {
@@ -107,23 +110,24 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests
 /// are answered. A [worn](wear) connection drains too.
 pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
-    let flow = (carries == PeerKind::OtherCluster).then(Arc::default);
-    let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), flow });
+    let inflow = Inflow::new((carries == PeerKind::OtherCluster).then(Arc::default));
+    let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), inflow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
     let (io, worn) = wear::watch_server(io, error_resets_max(carries));
-    let (io, signs) = Http2Transport::new(io, carries.is_session());
-    let mut window = FlowWindow::current();
+    let (io, signs) = Http2Transport::new(io, carries.is_session(), streams.inflow.clone());
+    let connection_window = if carries.is_session() { SHARED_WINDOW } else { CONNECTION_WINDOW };
+    let mut windows = ReceiveWindows::new(streams.inflow.clone(), connection_window);
     let io = if carries == PeerKind::OtherCluster { io.with_lingering_close() } else { io };
     let opened = tokio::select! {
-        opened = builder(carries, window.bytes()).handshake::<_, Bytes>(io) => opened,
+        opened = builder(carries, &windows).handshake::<_, Bytes>(io) => opened,
         () = &mut idle => return,
     };
     let mut connection = match opened {
         Ok(connection) => connection,
         Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
     };
-    let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
+    let pinger = Pinger::new(connection.ping_pong(), signs, &streams.inflow);
     let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
     let mut drain = OnWake::new(async move {
         tokio::select! {
@@ -134,11 +138,17 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     });
     let mut is_draining = false;
     let mut was_idle = false;
-    let mut resizing = OnWake::new(window.next_window(true));
     loop {
+        let accepting = poll_fn(|cx| {
+            let accepted = connection.poll_accept(cx);
+            if accepted.is_pending() {
+                windows.adjust(cx, &mut connection);
+            }
+            accepted
+        });
         let accepted = tokio::select! {
             biased;
-            accepted = connection.accept() => accepted,
+            accepted = accepting => accepted,
             () = &mut drain, if !is_draining => {
                 is_draining = true;
                 connection.graceful_shutdown();
@@ -157,15 +167,10 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
                 continue;
             }
             () = &mut silent => return tracing::debug!("an HTTP/2 client answers no pings"),
-            window = &mut resizing => {
-                let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
-                resizing = OnWake::new(window.next_window(is_set));
-                continue;
-            }
         };
         match accepted {
             Some(Ok((request, respond))) => {
-                let (request, exchange) = ServerExchange::new(request, respond, streams.flow.as_ref());
+                let (request, exchange) = ServerExchange::new(request, respond, &streams.inflow);
                 let answering = handle(request);
                 let answered = exchange.respond_when_ready(answering, streams.add_stream());
                 match carries {
@@ -194,7 +199,7 @@ impl ServerExchange {
     fn new(
         request: Request<RecvStream>,
         respond: SendResponse<Bytes>,
-        flow: Option<&Arc<SessionFlow>>,
+        inflow: &Arc<Inflow>,
     ) -> (Request<RequestBody>, Self) {
         let (mut parts, incoming) = request.into_parts();
         let is_head = parts.method == Method::HEAD;
@@ -205,7 +210,7 @@ impl ServerExchange {
         } else if incoming.is_end_stream() {
             (RequestBody::empty(), None)
         } else {
-            (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow))), None)
+            (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, inflow))), None)
         };
         let body = body.with_interims(interims.clone(), expects);
         (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
@@ -235,8 +240,8 @@ impl ServerExchange {
         if let Some((switch, incoming)) = self.tunnel.take_if(|_| opens) {
             match self.respond.send_response(Response::from_parts(parts, ()), false) {
                 Ok(stream) => {
-                    let flow = open.0.flow.clone();
-                    switch.complete(Box::new(Http2Tunnel::new(stream, incoming, flow.as_ref(), Some(open))));
+                    let inflow = open.streams.inflow.clone();
+                    switch.complete(Box::new(Http2Tunnel::new(stream, incoming, &inflow, Some(open))));
                 }
                 Err(error) => tracing::debug!(%error, "a CONNECT was not answered"),
             }

@@ -11,6 +11,7 @@ use bytes::{Buf, BytesMut};
 use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::window::Inflow;
 use crate::http::server::SHARED_RECORDS_MAX;
 use crate::net::socket::BoxedStream;
 
@@ -67,6 +68,7 @@ impl PeerLiveness {
 pub(super) struct Http2Transport {
     stream: BoxedStream,
     liveness: Arc<PeerLiveness>,
+    inflow: Arc<Inflow>,
     is_blocked: bool,
     /// The read-ahead buffer. Only set for sessions, whose peers are authenticated.
     read_ahead: Option<ReadAheadBuffer>,
@@ -83,10 +85,21 @@ struct ReadAheadBuffer {
 }
 
 impl Http2Transport {
-    pub(super) fn new(stream: BoxedStream, is_session: bool) -> (Self, Arc<PeerLiveness>) {
+    pub(super) fn new(stream: BoxedStream, is_session: bool, inflow: Arc<Inflow>) -> (Self, Arc<PeerLiveness>) {
         let signs = Arc::<PeerLiveness>::default();
         let read_ahead = is_session.then(ReadAheadBuffer::default);
-        (Self { stream, liveness: signs.clone(), is_blocked: false, read_ahead, lingers: false, is_shut: false }, signs)
+        (
+            Self {
+                stream,
+                liveness: signs.clone(),
+                inflow,
+                is_blocked: false,
+                read_ahead,
+                lingers: false,
+                is_shut: false,
+            },
+            signs,
+        )
     }
 
     /// Makes a shutdown wait until the peer closes too. The peer's pings would otherwise hit a closed socket, and the
@@ -136,10 +149,8 @@ impl Http2Transport {
             cx.waker().wake_by_ref();
         }
     }
-}
 
-impl AsyncRead for Http2Transport {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(ReadAheadBuffer { bytes, end }) = &mut self.read_ahead {
             if !bytes.is_empty() {
                 let count = bytes.len().min(buf.remaining());
@@ -159,6 +170,18 @@ impl AsyncRead for Http2Transport {
         };
         self.liveness.record_activity();
         Poll::Ready(read)
+    }
+}
+
+impl AsyncRead for Http2Transport {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.inflow.pause_if_full() {
+            return self.liveness.pending_or_timed_out();
+        }
+        let before = buf.filled().len();
+        let read = self.poll_receive(cx, buf);
+        self.inflow.count_received(buf.filled().len() - before);
+        read
     }
 }
 
@@ -202,7 +225,7 @@ mod tests {
     async fn read_ahead_prevents_deadlock_when_both_ends_write_first() {
         let (near, far) = duplex(1 << 10);
         let exchange = async |stream, byte: u8| {
-            let (mut transport, _) = Http2Transport::new(Box::new(stream), true);
+            let (mut transport, _) = Http2Transport::new(Box::new(stream), true, Inflow::new(None));
             transport.write_all(&vec![byte; 3 * SHARED_RECORDS_MAX]).await.expect("written");
             transport.shutdown().await.expect("shut");
             let mut read = Vec::new();
@@ -216,7 +239,7 @@ mod tests {
     #[tokio::test]
     async fn write_is_peer_activity_only_if_it_was_blocked() {
         let (near, mut far) = duplex(16);
-        let (mut transport, signs) = Http2Transport::new(Box::new(near), false);
+        let (mut transport, signs) = Http2Transport::new(Box::new(near), false, Inflow::new(None));
         transport.write_all(&[0; 16]).await.expect("written");
         assert_eq!(signs.activity_count(), 0);
         let mut taken = [0; 16];

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::data::DataReader;
-use super::flow::{SessionFlow, StreamMeter};
+use super::flow::StreamMeter;
+use super::queue::SendQueue;
 use super::server::OpenStreamGuard;
+use super::window::Inflow;
 use crate::net::socket::ByteStream;
 
 /// The trailer that signals a TCP reset.
@@ -37,6 +39,7 @@ enum SendState {
 /// Both directions of the stream. Dropping it before they have ended resets the stream.
 pub(super) struct Http2Tunnel {
     outgoing: SendStream<Bytes>,
+    queue: SendQueue,
     sending: SendState,
     send_meter: Option<StreamMeter>,
     incoming: DataReader,
@@ -50,12 +53,18 @@ impl Http2Tunnel {
     pub(super) fn new(
         outgoing: SendStream<Bytes>,
         incoming: RecvStream,
-        flow: Option<&Arc<SessionFlow>>,
+        inflow: &Arc<Inflow>,
         open: Option<OpenStreamGuard>,
     ) -> Self {
-        let meter = || flow.map(|flow| StreamMeter::new(flow, None));
-        let incoming = DataReader::new(incoming, meter());
-        Self { outgoing, sending: SendState::Open, send_meter: meter(), incoming, unread: Bytes::new(), _open: open }
+        Self {
+            outgoing,
+            queue: SendQueue::default(),
+            sending: SendState::Open,
+            send_meter: inflow.meter(None),
+            incoming: DataReader::new(incoming, inflow, None),
+            unread: Bytes::new(),
+            _open: open,
+        }
     }
 
     /// Why nothing more can be written.
@@ -115,8 +124,8 @@ impl AsyncRead for Http2Tunnel {
             }
         }
         let count = self.unread.len().min(buf.remaining());
-        buf.put_slice(&self.unread[..count]);
-        self.unread.advance(count);
+        // Unlike `advance`, this frees the frame with its last byte.
+        buf.put_slice(&self.unread.split_to(count));
         self.incoming.release(count);
         Poll::Ready(Ok(()))
     }
@@ -128,6 +137,7 @@ impl AsyncWrite for Http2Tunnel {
             let is_broken = self.outgoing.poll_reset(cx).is_ready();
             return Poll::Ready(if is_broken { Err(self.refusal(cx)) } else { Ok(0) });
         }
+        ready!(self.queue.poll_room(cx));
         self.outgoing.reserve_capacity(bytes.len());
         while self.outgoing.capacity() == 0 {
             if !matches!(ready!(self.outgoing.poll_capacity(cx)), Some(Ok(_))) {
@@ -136,7 +146,8 @@ impl AsyncWrite for Http2Tunnel {
         }
         let count = self.outgoing.capacity().min(bytes.len());
         self.send_meter.iter_mut().for_each(|meter| meter.count_chunk(count));
-        match self.outgoing.send_data(Bytes::copy_from_slice(&bytes[..count]), false) {
+        let data = self.queue.count(Bytes::copy_from_slice(&bytes[..count]));
+        match self.outgoing.send_data(data, false) {
             Ok(()) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),
         }

@@ -1,49 +1,41 @@
 //! One direction of a copy.
 //!
 //! Reads until the source would block or the buffer is full, then writes all at once: a write costs a system call, a
-//! TLS record or a frame, and reads from a session come frame by frame. The buffer adapts to the traffic, so that an
-//! idle connection keeps little.
+//! TLS record or a frame, and reads from a session come frame by frame. The buffer is on the stack. Only bytes that the
+//! sink does not take move to the heap, so an idle connection has no buffer.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, BytesMut};
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::io::poll_read_buf;
 
 use super::ProgressCounter;
-use crate::net::flow_control::BlockedStream;
+use crate::memory::{self, BlockedStream};
 
 /// The maximum number of bytes discarded in one poll, before yielding to the other direction.
 const DISCARDED_PER_POLL_MAX: usize = 64 * 1024;
-/// Initial and smallest buffer of a direction.
-const BUFFER_MIN: usize = 8 * 1024;
 /// The maximum buffer size: the payload of an HTTP/2 frame that, with its header (RFC 9113 §4.1), exactly fills two TLS
 /// records (RFC 8446 §5.1). Each byte is copied several times, and larger buffers would drop out of the CPU's nearest
 /// cache between copies.
 const BUFFER_MAX: usize = 2 * 16 * 1024 - 9;
 /// A read of up to this many bytes indicates small messages rather than a bulk transfer.
 const SMALL_READ_LEN_MAX: usize = 1024;
-/// A buffer is halved after it was less than a quarter full this many times in a row.
-const SMALL_FILLS_BEFORE_SHRINK: u8 = 8;
 
 /// The buffer and state of one direction of a copy, from a source to a sink.
 pub(super) struct CopyDirection<'a> {
     progress: ProgressCounter,
     /// Further counters of this direction's bytes.
     counters: Option<[&'a AtomicU64; 2]>,
-    buffer: BytesMut,
-    /// The current size limit of the buffer, in bytes.
-    size: usize,
-    small_fills: u8,
+    /// Bytes that were read, and that the sink has not taken yet.
+    unsent: Bytes,
     /// Whether any read from the source returned at most [`SMALL_READ_LEN_MAX`] bytes.
     has_small_reads: bool,
     /// Set while the sink accepts no data.
     blocked: Option<BlockedStream>,
-    /// Bytes already written.
-    written: usize,
     stage: LaneState,
     /// The source's error. Bytes read before it are written first.
     pub(super) read_error: Option<io::Error>,
@@ -68,16 +60,12 @@ enum LaneState {
 
 impl<'a> CopyDirection<'a> {
     pub(super) fn new(progress: ProgressCounter, counters: Option<[&'a AtomicU64; 2]>) -> Self {
-        let buffer = BytesMut::with_capacity(BUFFER_MIN);
         Self {
             progress,
             counters,
-            buffer,
-            size: BUFFER_MIN,
-            small_fills: 0,
+            unsent: Bytes::new(),
             has_small_reads: false,
             blocked: None,
-            written: 0,
             stage: LaneState::Open,
             read_error: None,
             write_error: None,
@@ -118,8 +106,7 @@ impl<'a> CopyDirection<'a> {
     fn record_write_error(&mut self, error: io::Error) {
         self.stage = if self.stage == LaneState::Open { LaneState::Discarding } else { LaneState::Ended };
         self.write_error = Some(error);
-        self.buffer = BytesMut::new();
-        self.written = 0;
+        self.unsent = Bytes::new();
     }
 
     /// Copies bytes until the source or the sink would block. `is_source_reset` is the other direction's
@@ -134,9 +121,11 @@ impl<'a> CopyDirection<'a> {
         mut to: Pin<&mut dyn AsyncWrite>,
         is_source_reset: bool,
     ) -> io::Result<()> {
+        let mut space = [const { MaybeUninit::uninit() }; BUFFER_MAX];
         loop {
-            let waits = self.fill_buffer(cx, from.as_mut());
-            let passed_on = self.poll_forward(cx, to.as_mut(), is_source_reset);
+            let mut buffer = ReadBuf::uninit(&mut space[..BUFFER_MAX.min(memory::usage().allowance())]);
+            let waits = self.fill_buffer(cx, from.as_mut(), &mut buffer);
+            let passed_on = self.poll_forward(cx, to.as_mut(), buffer.filled(), is_source_reset);
             self.buffer_while_blocked(cx, from.as_mut(), passed_on.is_pending());
             match passed_on {
                 Poll::Pending => return Ok(()),
@@ -160,7 +149,6 @@ impl<'a> CopyDirection<'a> {
                     if self.read_error.is_some() {
                         self.stage = LaneState::Ending;
                     } else if waits {
-                        self.shrink_idle_buffer();
                         return Ok(());
                     }
                 }
@@ -175,7 +163,7 @@ impl<'a> CopyDirection<'a> {
             self.blocked = None;
             return;
         }
-        self.blocked.get_or_insert_with(BlockedStream::begin);
+        self.blocked.get_or_insert_with(|| BlockedStream::begin(self.unsent.len()));
         if self.has_small_reads
             && self.stage == LaneState::Open
             && self.read_error.is_none()
@@ -185,17 +173,23 @@ impl<'a> CopyDirection<'a> {
         }
     }
 
-    /// Writes the buffer. If it is empty, flushes the sink or propagates EOF. Returns whether data was written, in
-    /// which case the source should be read again.
+    /// Writes the unsent bytes, or else those just `read`. Without any, flushes the sink or propagates EOF. Returns
+    /// whether data was written, in which case the source should be read again.
     fn poll_forward(
         &mut self,
         cx: &mut Context<'_>,
-        mut to: Pin<&mut dyn AsyncWrite>,
+        to: Pin<&mut dyn AsyncWrite>,
+        read: &[u8],
         is_source_reset: bool,
     ) -> Poll<io::Result<bool>> {
-        if self.written < self.buffer.len() {
-            ready!(self.drain_buffer(cx, to.as_mut()))?;
-            return Poll::Ready(Ok(true));
+        if !self.unsent.is_empty() || !read.is_empty() {
+            let unsent = std::mem::take(&mut self.unsent);
+            let mut rest = if unsent.is_empty() { read } else { &unsent };
+            let written = self.poll_write_all(cx, to, &mut rest);
+            if written.is_pending() {
+                self.unsent = if unsent.is_empty() { Bytes::copy_from_slice(rest) } else { unsent.slice_ref(rest) };
+            }
+            return written.map_ok(|()| true);
         }
         match self.stage {
             LaneState::Open if self.unflushed => {
@@ -213,14 +207,19 @@ impl<'a> CopyDirection<'a> {
     }
 
     /// Reads until the source would block or the buffer is full. Returns whether it would block.
-    fn fill_buffer(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> bool {
+    fn fill_buffer(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut from: Pin<&mut dyn AsyncRead>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> bool {
         while self.stage == LaneState::Open
             && self.read_error.is_none()
-            && self.written == 0
-            && self.buffer.len() < self.size
+            && self.unsent.is_empty()
+            && buffer.remaining() > 0
         {
-            let room = self.size - self.buffer.len();
-            match poll_read_buf(from.as_mut(), cx, &mut (&mut self.buffer).limit(room)) {
+            let before = buffer.filled().len();
+            match from.as_mut().poll_read(cx, buffer).map_ok(|()| buffer.filled().len() - before) {
                 Poll::Ready(Ok(0)) => self.stage = LaneState::Ending,
                 Poll::Ready(Ok(count)) => {
                     self.has_small_reads |= count <= SMALL_READ_LEN_MAX;
@@ -237,21 +236,25 @@ impl<'a> CopyDirection<'a> {
         false
     }
 
-    /// Writes the whole buffer.
-    fn drain_buffer(&mut self, cx: &mut Context<'_>, mut to: Pin<&mut dyn AsyncWrite>) -> Poll<io::Result<()>> {
-        while self.written < self.buffer.len() {
-            match ready!(to.as_mut().poll_write(cx, &self.buffer[self.written..]))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+    /// Writes `rest`, and leaves in it what the sink has not taken.
+    fn poll_write_all(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut to: Pin<&mut dyn AsyncWrite>,
+        rest: &mut &[u8],
+    ) -> Poll<io::Result<()>> {
+        while !rest.is_empty() {
+            let count = ready!(to.as_mut().poll_write(cx, rest))?;
+            if count == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            *rest = &rest[count..];
+            self.unflushed = true;
             self.progress.note();
+            for counter in self.counters.into_iter().flatten() {
+                counter.fetch_add(count as u64, Ordering::Relaxed);
+            }
         }
-        let length = self.buffer.len() as u64;
-        for counter in self.counters.into_iter().flatten() {
-            counter.fetch_add(length, Ordering::Relaxed);
-        }
-        self.unflushed = true;
-        self.resize_buffer();
         Poll::Ready(Ok(()))
     }
 
@@ -269,34 +272,6 @@ impl<'a> CopyDirection<'a> {
         cx.waker().wake_by_ref();
         Poll::Pending
     }
-
-    /// Shrinks a large buffer when the source is idle after small reads: the connection may stay idle for long.
-    fn shrink_idle_buffer(&mut self) {
-        if self.size > BUFFER_MIN && self.small_fills > 0 {
-            self.size = BUFFER_MIN;
-            self.small_fills = 0;
-            self.buffer = BytesMut::with_capacity(self.size);
-        }
-    }
-
-    /// Clears the buffer, and grows or shrinks it according to how full it was.
-    fn resize_buffer(&mut self) {
-        let filled = self.buffer.len();
-        self.written = 0;
-        self.buffer.clear();
-        self.small_fills = if filled < self.size / 4 { self.small_fills + 1 } else { 0 };
-        if filled >= self.size && self.size < BUFFER_MAX {
-            self.size = (2 * self.size).min(BUFFER_MAX);
-            // Allocate a new buffer, because `reserve` could allocate twice the size.
-            self.buffer = BytesMut::with_capacity(self.size);
-        } else if self.small_fills >= SMALL_FILLS_BEFORE_SHRINK {
-            self.small_fills = 0;
-            if self.size > BUFFER_MIN {
-                self.size = (self.size / 2).max(BUFFER_MIN);
-                self.buffer = BytesMut::with_capacity(self.size);
-            }
-        }
-    }
 }
 
 /// Whether this proxy caused `error`: the guard of a port that may speak HTTP refused the bytes, or the session's key
@@ -310,31 +285,30 @@ mod tests {
     use std::future::poll_fn;
     use std::pin::pin;
 
-    use tokio::io::duplex;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::task::unconstrained;
 
     use super::*;
 
     const MESSAGE: &[u8] = b"a message";
 
-    #[test]
-    fn buffer_grows_when_full_and_shrinks_after_small_reads() {
+    #[tokio::test]
+    async fn only_bytes_that_the_sink_refuses_are_kept() {
+        let message: Vec<u8> = (0..=250).cycle().take(100_000).collect();
+        let (mut client, source) = duplex(message.len());
+        let (sink, mut server) = duplex(1_000);
+        let mut source = pin!(source);
+        let mut sink = pin!(sink);
+        client.write_all(&message).await.expect("written");
         let mut lane = CopyDirection::new(ProgressCounter::default(), None);
-        let mut sizes = Vec::new();
-        for filled in [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX].into_iter().chain([100; 40]) {
-            lane.buffer.resize(filled, 0);
-            lane.resize_buffer();
-            sizes.push(lane.size);
+        let mut arrived = Vec::new();
+        while arrived.len() < message.len() {
+            let advancing = poll_fn(|cx| Poll::Ready(lane.advance(cx, source.as_mut(), sink.as_mut(), false)));
+            unconstrained(advancing).await.expect("unbroken");
+            assert!(lane.unsent.len() < BUFFER_MAX);
+            server.read_buf(&mut arrived).await.expect("read");
         }
-        assert_eq!((sizes[1], sizes[2], sizes.last()), (BUFFER_MAX, BUFFER_MAX, Some(&BUFFER_MIN)));
-        assert!(lane.buffer.capacity() < 2 * BUFFER_MIN);
-
-        let halved = [100; SMALL_FILLS_BEFORE_SHRINK as usize];
-        let full = [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX];
-        for filled in full.into_iter().chain(halved).chain(full) {
-            lane.buffer.resize(filled.min(lane.size), 0);
-            lane.resize_buffer();
-            assert!(lane.buffer.capacity() <= BUFFER_MAX, "{} for {}", lane.buffer.capacity(), lane.size);
-        }
+        assert!(arrived == message && lane.unsent.is_empty() && lane.blocked.is_none());
     }
 
     /// Yields messages without end, and counts reads into an empty buffer.

@@ -13,8 +13,6 @@ use super::STREAM_WINDOW;
 
 /// The largest window: 1 Gbit/s at 80 ms. By default, Linux keeps at most 4 MiB of a connection in flight.
 pub(crate) const WINDOW_MAX: u32 = 16 * STREAM_WINDOW;
-/// The maximum total growth of stream windows across all sessions of the process, in bytes.
-const GROWTH_MAX: u64 = 32 * STREAM_WINDOW as u64;
 /// A window holds this many round trips of data. `h2` sends window updates in steps of a third, and the rest is
 /// headroom for TCP to speed up.
 const ROUND_TRIPS_PER_WINDOW: u128 = 3;
@@ -26,7 +24,7 @@ const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 /// A session that carries fewer bytes than this between two pings causes no queueing delay.
 const BUSY_BYTES_MIN: u64 = 64 * 1024;
 
-/// The process-wide memory budget for window growth.
+/// The part of the memory budget that is reserved for grown windows.
 pub(crate) static BUDGET: Budget = Budget::new();
 
 /// The bytes that sessions have added to their windows.
@@ -89,8 +87,9 @@ impl<'a> WindowGrowth<'a> {
         self.wanted.is_some() || self.reserved > 0
     }
 
-    /// Processes `sample`, and returns the number of bytes to add to each stream's window.
-    pub(crate) fn update(&mut self, sample: BdpSample, now: Instant) -> u32 {
+    /// Processes `sample`, and returns the number of bytes to add to each stream's window. All sessions together add at
+    /// most `growth_max` bytes.
+    pub(crate) fn update(&mut self, sample: BdpSample, growth_max: u64, now: Instant) -> u32 {
         let needed = self.needed_growth(sample, now);
         let kept = self.wanted.filter(|(wanted, at)| *wanted > needed && now - *at < SHRINK_DELAY);
         let wanted = kept.or((needed > 0).then_some((needed, now)));
@@ -102,7 +101,7 @@ impl<'a> WindowGrowth<'a> {
         spent.bytes -= self.reserved;
         self.wanted = wanted;
         let holders = sample.buffering_streams.max(1);
-        let allowed = (GROWTH_MAX / spent.sessions.max(1)).min(GROWTH_MAX.saturating_sub(spent.bytes)) / holders;
+        let allowed = (growth_max / spent.sessions.max(1)).min(growth_max.saturating_sub(spent.bytes)) / holders;
         let granted = wanted.map_or(0, |(wanted, _)| wanted.min(u32::try_from(allowed).unwrap_or(u32::MAX)));
         // Round down to a multiple of `STREAM_WINDOW`, because each change costs a SETTINGS frame.
         let granted = granted - granted % STREAM_WINDOW;
@@ -139,6 +138,7 @@ mod tests {
     use super::*;
 
     const MIB: u32 = STREAM_WINDOW;
+    const GROWTH_MAX: u64 = 32 << 20;
 
     /// Returns a sample of one second at `mbit` Mbit/s, with an RTT of `millis`.
     fn one_second_sample(mbit: u64, millis: u64, buffering_streams: u64) -> BdpSample {
@@ -149,7 +149,8 @@ mod tests {
     #[test]
     fn window_grows_with_bandwidth_delay_product_up_to_the_limit() {
         let added = |mbit, millis| {
-            WindowGrowth::new(&Budget::new()).update(one_second_sample(mbit, millis, 0), Instant::now()) / MIB
+            WindowGrowth::new(&Budget::new()).update(one_second_sample(mbit, millis, 0), GROWTH_MAX, Instant::now())
+                / MIB
         };
         assert_eq!([added(20, 80), added(1_000, 1), added(0, 800)], [0; 3]);
         assert_eq!([added(72, 80), added(250, 80), added(10_000, 200)], [3, 7, 15]);
@@ -160,11 +161,11 @@ mod tests {
         let budget = Budget::new();
         let now = Instant::now();
         let mut growth = WindowGrowth::new(&budget);
-        assert_eq!(growth.update(one_second_sample(0, 80, 0), now), 0);
-        assert_eq!(growth.update(one_second_sample(20, 900, 0), now + Duration::from_secs(1)), 0);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), GROWTH_MAX, now), 0);
+        assert_eq!(growth.update(one_second_sample(20, 900, 0), GROWTH_MAX, now + Duration::from_secs(1)), 0);
         // A real increase of the link's RTT is detected while the session is idle.
-        assert_eq!(growth.update(one_second_sample(0, 900, 0), now + Duration::from_secs(2)), 0);
-        assert_eq!(growth.update(one_second_sample(20, 900, 0), now + Duration::from_secs(3)), 7 * MIB);
+        assert_eq!(growth.update(one_second_sample(0, 900, 0), GROWTH_MAX, now + Duration::from_secs(2)), 0);
+        assert_eq!(growth.update(one_second_sample(20, 900, 0), GROWTH_MAX, now + Duration::from_secs(3)), 7 * MIB);
     }
 
     #[test]
@@ -172,9 +173,9 @@ mod tests {
         let budget = Budget::new();
         let now = Instant::now();
         let mut growth = WindowGrowth::new(&budget);
-        growth.update(one_second_sample(250, 80, 0), now);
-        assert_eq!(growth.update(one_second_sample(0, 80, 0), now + SHRINK_DELAY / 2), 7 * MIB);
-        assert_eq!(growth.update(one_second_sample(0, 80, 0), now + SHRINK_DELAY), 0);
+        growth.update(one_second_sample(250, 80, 0), GROWTH_MAX, now);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), GROWTH_MAX, now + SHRINK_DELAY / 2), 7 * MIB);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), GROWTH_MAX, now + SHRINK_DELAY), 0);
         assert!(!growth.is_active() && budget.lock().bytes == 0);
     }
 
@@ -183,8 +184,11 @@ mod tests {
         let budget = Budget::new();
         let now = Instant::now();
         let mut all: Vec<WindowGrowth<'_>> = (0..8).map(|_| WindowGrowth::new(&budget)).collect();
-        let mut round =
-            || all.iter_mut().map(|one| one.update(one_second_sample(1_000, 200, 0), now) / MIB).collect::<Vec<_>>();
+        let mut round = || {
+            all.iter_mut()
+                .map(|one| one.update(one_second_sample(1_000, 200, 0), GROWTH_MAX, now) / MIB)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(round(), [15, 15, 2, 0, 0, 0, 0, 0]);
         assert_eq!(round(), [4; 8]);
         drop(all);
@@ -200,9 +204,9 @@ mod tests {
         let mut held = 0;
         for _ in 0..100 {
             let mut growth = WindowGrowth::new(&budget);
-            held += u64::from(growth.update(one_second_sample(1_000, 200, 0), now));
+            held += u64::from(growth.update(one_second_sample(1_000, 200, 0), GROWTH_MAX, now));
             now += SHRINK_DELAY;
-            assert_eq!(growth.update(one_second_sample(0, 200, 1), now), 0);
+            assert_eq!(growth.update(one_second_sample(0, 200, 1), GROWTH_MAX, now), 0);
             blocked.push(growth);
         }
         assert_eq!(held, GROWTH_MAX);

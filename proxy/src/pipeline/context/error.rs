@@ -8,6 +8,7 @@ use http::StatusCode;
 use crate::http::body::BodyError;
 use crate::http::fields::DeliveryStatus;
 use crate::http::head::BadRequest;
+use crate::memory::MemoryShortage;
 use crate::observe::flow::{BROKEN, DENIED, NONE, TIMED_OUT};
 
 /// The response flag of requests that overflow a circuit breaker or a connection limit.
@@ -113,6 +114,12 @@ impl Error {
 impl From<BadRequest> for Error {
     fn from(error: BadRequest) -> Self {
         Self::bad_request(error)
+    }
+}
+
+impl From<MemoryShortage> for Error {
+    fn from(error: MemoryShortage) -> Self {
+        Self::busy(error.to_string())
     }
 }
 

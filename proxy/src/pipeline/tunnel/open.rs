@@ -20,6 +20,7 @@ use crate::http::Body;
 use crate::http::fields::{PeerFields, take_peer};
 use crate::http::server::DownstreamProtocol;
 use crate::http::upgrade::Switched;
+use crate::memory;
 use crate::metrics::FailureReason;
 use crate::net::copy::{CloseConditions, copy};
 use crate::net::limits::ConnectionPermit;
@@ -127,6 +128,7 @@ pub(super) async fn open_with(
     destination: &ServiceDestination,
     fields: &PeerFields,
 ) -> Result<UpstreamTunnel, Error> {
+    memory::admit_stream()?;
     let source = fields.client;
     // Refresh the destination, because the client may have been idle for a long time since it was resolved.
     let refreshed = destination.refreshed(&plane.view());
