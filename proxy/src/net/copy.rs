@@ -26,9 +26,11 @@ const BROKEN_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of bytes discarded from a source after a write to its sink failed, while the sink's last bytes
 /// are delivered to the source. Covers the data in flight in kernel buffers and flow-control windows.
 const DISCARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The idle time after which both sides are checked for errors. A side that is half-closed or under backpressure is not
-/// read, so a keepalive failure would otherwise go unnoticed.
+/// The idle time after which both sides are checked for errors. A side that is half-closed is not read, so a keepalive
+/// failure would otherwise go unnoticed.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
+/// The same while a side accepts no data: the other is not read either, and its data takes memory.
+const BLOCKED_PROBE_INTERVAL: Duration = BROKEN_IDLE_MAX;
 /// How many times progress is checked within one idle timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
@@ -70,6 +72,7 @@ pub(crate) async fn copy(
     }
     let moved = ProgressCounter::default();
     let broken = Notify::new();
+    let blocked = Notify::new();
     let is_probe_due = AtomicBool::new(false);
     let lane = |direction: usize| {
         CopyDirection::new(moved.clone(), counters.map(|counters| counters.map(|both| &both[direction])))
@@ -84,8 +87,22 @@ pub(crate) async fn copy(
         if both.to_server.is_broken() || both.to_client.is_broken() {
             broken.notify_one();
         }
+        if both.to_server.is_blocked() || both.to_client.is_blocked() {
+            blocked.notify_one();
+        }
         copied
     });
+    let request_probe = async || {
+        is_probe_due.store(true, Ordering::Relaxed);
+        tokio::task::yield_now().await;
+    };
+    let probing_while_blocked = async {
+        loop {
+            blocked.notified().await;
+            moved.wait_until_idle(BLOCKED_PROBE_INTERVAL).await;
+            request_probe().await;
+        }
+    };
     let stuck = async {
         broken.notified().await;
         moved.wait_until_idle(BROKEN_IDLE_MAX).await;
@@ -96,8 +113,7 @@ pub(crate) async fn copy(
             if idle.is_some() {
                 return;
             }
-            is_probe_due.store(true, Ordering::Relaxed);
-            tokio::task::yield_now().await;
+            request_probe().await;
         }
     };
     let cut = async { if let Some(cut) = abort { OnWake::new(cut).await } else { pending().await } };
@@ -107,6 +123,7 @@ pub(crate) async fn copy(
         copied = copying => copied.map(|()| false)?,
         () = stuck => false,
         () = silent => true,
+        () = probing_while_blocked => false,
     };
     if is_idle {
         both.sockets().into_iter().for_each(deliver_on_close);

@@ -132,6 +132,15 @@ fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
     }
 }
 
+/// Whether the connection was reset or has timed out. A read would tell that only after all unread data.
+pub(crate) fn is_broken(socket: &TcpStream) -> bool {
+    socket.kernel_socket().is_some_and(|socket| {
+        // poll(2) reports errors without being asked, and leaves them for the next read.
+        let mut polled = [PollFd::new(socket, PollFlags::empty())];
+        poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::ERR)
+    })
+}
+
 /// Ready when the kernel has sent all that was written, or the connection is broken.
 fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     let Some(socket) = socket.kernel_socket() else { return Poll::Ready(Ok(())) };

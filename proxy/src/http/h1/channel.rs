@@ -6,16 +6,18 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
 use super::framing::{BodyFrame, Decoder, Framing, FramingError};
 use crate::memory;
-use crate::net::socket::{BoxedStream, Prefixed};
+use crate::net::socket::{BoxedStream, Prefixed, is_broken};
 use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
@@ -28,6 +30,8 @@ const KEPT_MAX: usize = 1024;
 const OUTPUT_KEPT_MAX: usize = 4 * 1024;
 /// Data up to this size is copied into the output buffer, and written together with the preceding bytes.
 const COPIED_MAX: usize = 4 * 1024;
+/// How often a connection is checked for a reset while its body is unfinished. The body's reader may be blocked.
+const RESET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a body ended early.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +68,7 @@ pub(super) struct Channel {
     /// The tasks that wait until more can be read, and until more can be written.
     reading: Option<Waker>,
     writing: Option<Waker>,
+    reset_check: Option<Pin<Box<Sleep>>>,
 }
 
 /// Registers the current task's waker.
@@ -114,6 +119,7 @@ impl SharedChannel {
             is_sending: false,
             reading: None,
             writing: None,
+            reset_check: None,
         })))
     }
 
@@ -283,10 +289,11 @@ impl Channel {
     /// limit.
     pub(super) fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.body.is_ended() {
-            // The body's reader notices a disconnect.
+            // The body's reader notices an orderly end.
             wait(&mut self.waiting, cx);
-            return Poll::Pending;
+            return self.poll_broken(cx);
         }
+        self.reset_check = None;
         while self.input.len() < BODY_READ_MAX {
             match ready!(self.poll_fill(cx)) {
                 Ok(1..) => {}
@@ -296,6 +303,16 @@ impl Channel {
             }
         }
         Poll::Pending
+    }
+
+    fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.reset_check.get_or_insert_with(|| Box::pin(sleep(RESET_CHECK_INTERVAL))).as_mut().poll(cx));
+            self.reset_check = None;
+            if self.socket().is_some_and(is_broken) {
+                return Poll::Ready(());
+            }
+        }
     }
 
     /// Whether nothing is left of the last message.

@@ -335,6 +335,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn unread_upload_ends_when_its_client_resets_and_not_before() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let mut client =
+            tokio::net::TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
+        let server: BoxedStream =
+            Box::new(crate::net::tcp::TcpStream::from(listener.accept().await.expect("accepted").0));
+        let head = Bytes::from_static(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 65536\r\n\r\n");
+        let hang = |request: Request<RequestBody>| -> Answering {
+            Box::pin(async move {
+                let _unread = request;
+                std::future::pending().await
+            })
+        };
+        let drain = CancellationToken::new();
+        let mut serving = Box::pin(serve(Prefixed::new(head, server), &drain, || true, hang));
+        client.write_all(&[0; 512]).await.expect("written");
+        let minute = Duration::from_secs(60);
+        assert!(tokio::time::timeout(minute, &mut serving).await.is_err());
+
+        client.set_zero_linger().expect("set");
+        drop(client);
+        tokio::time::timeout(minute, serving).await.expect("the request is cancelled");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn early_response_drains_the_request_body_and_keeps_the_connection() {
         let mut client = refused();
         for _ in 0..2 {

@@ -79,6 +79,11 @@ impl<'a> CopyDirection<'a> {
         self.read_error.is_some() || self.write_error.is_some()
     }
 
+    /// Whether the sink accepts no data.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocked.is_some()
+    }
+
     /// Whether the source's EOF was propagated to the sink, or cannot be because the sink has failed.
     pub(super) fn has_ended(&self) -> bool {
         self.stage == LaneState::Ended

@@ -118,6 +118,21 @@ async fn copy_times_out_when_one_side_failed_and_the_other_is_blocked() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn blocked_copy_ends_when_its_source_is_reset_and_not_before() {
+    let (mut client, left) = socket_pair().await;
+    let (right, _server) = duplex(8);
+    client.write_all(&[0; 512]).await.expect("written");
+    let mut copying = start(left, right, None);
+    assert!(timeout(10 * BLOCKED_PROBE_INTERVAL, &mut copying).await.is_err());
+
+    client.set_zero_linger().expect("set");
+    drop(client);
+    let reset_at = Instant::now();
+    assert_eq!(error_of(copying).await, RESET);
+    assert!(reset_at.elapsed() <= 2 * BLOCKED_PROBE_INTERVAL, "{:?}", reset_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn copy_ends_at_once_on_local_abort_or_endless_writes_to_closed_peer() {
     let begun = Instant::now();
     let (left, _client) = duplex(64);
