@@ -5,6 +5,7 @@
 
 mod expiring;
 pub mod exposition;
+mod memory;
 pub mod scrape;
 
 use std::fmt::{self, Write};
@@ -328,6 +329,7 @@ impl Metrics {
         registry.register("spans_dropped", "Spans that the collector did not take", spans_dropped);
         let help = "Lookups of pairs of workloads that found the table full";
         registry.register("pairs_unlisted", help, metrics.pairs.unlisted.clone());
+        registry.register_collector(Box::new(memory::MemoryMetrics));
         metrics.overloads.register(registry);
         metrics.begin();
         metrics

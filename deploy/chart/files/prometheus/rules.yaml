@@ -110,6 +110,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "Instances are overloaded, and calls are shed: `isthmus service show` shows where", runbook: docs/how-to/monitoring.md#alerts}
+      - alert: IsthmusMemoryShort
+        expr: increase(isthmus_memory_refusals_total[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "A proxy refuses calls, because its memory is nearly used up", runbook: docs/how-to/sizing.md}
       - alert: IsthmusRequestsFail
         expr: isthmus:failed_requests:ratio_rate5m > 0.01 and isthmus:requests:rate5m > 0.1
         for: 5m

@@ -196,6 +196,16 @@ tests:
             exp_annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}
   - interval: 1m
     input_series:
+      - {series: 'isthmus_memory_refusals_total{instance="a"}', values: '0x7 30+0x3'}
+      - {series: 'isthmus_memory_refusals_total{instance="b"}', values: '0 30+0x10'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: IsthmusMemoryShort
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations: {summary: "A proxy refuses calls, because its memory is nearly used up", runbook: docs/how-to/sizing.md}
+  - interval: 1m
+    input_series:
       - {series: 'isthmus_overload_shed_total{instance="a",service="shop/reviews",criticality="failover"}', values: '0+600x12'}
       - {series: 'isthmus_overload_shed_total{instance="b",service="shop/ratings",criticality="regular"}', values: '0 0 0 0 0 600+0x7'}
       - {series: 'isthmus_overload_shed_total{instance="c",service="shop/shadow",criticality="mirror"}', values: '0+600x12'}
