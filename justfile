@@ -23,7 +23,7 @@ verify:
     .ci/run --full
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
-nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20") (sim-overload-nightly "4")
+nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20") (sim-overload-nightly "4") sim-year memory-limits
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/macos
@@ -99,6 +99,14 @@ sim-overload-nightly SEEDS="4":
 quiet-day SEED="0" MINUTES="20":
     QUIET_SEED={{SEED}} QUIET_MINUTES={{MINUTES}} .ci/quiet-day
 
+# A year of deployments and pull requests, in virtual time
+sim-year:
+    cargo test --workspace --test year -- --ignored --nocapture
+
+# Thousands of streams through proxies in control groups with the chart's limits (root)
+memory-limits:
+    cargo test --workspace --test e2e -- --ignored --nocapture --test-threads 1 memory::
+
 # The messages of 1,000 idle gateways
 sim-fleet:
     cargo test --release -p isthmus-gateway --lib simulation::fleet -- --ignored --nocapture
@@ -138,7 +146,7 @@ machines: packages
 try-install:
     cargo install --locked --profile dist --root target/installed --git "file://{{justfile_directory()}}" isthmus isthmus-proxy isthmus-wasm
 
-# Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, how full it keeps a long link, what it weighs, what trust costs; `just bench ready` runs one
+# Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, how full it keeps a long link, what it weighs, what streams and sidecars cost, what trust costs; `just bench ready` runs one
 bench *NAMES:
     deploy/packages/sidecar
     cargo bench --profile dist -p isthmus {{prepend('--bench ', NAMES)}}

@@ -37,6 +37,7 @@ mod load;
 mod load_balancer;
 mod manifests;
 mod membership;
+mod memory;
 mod outages;
 mod partition;
 mod paths;
