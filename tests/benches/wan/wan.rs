@@ -1,10 +1,11 @@
 //! Measures throughput and fairness between two clusters, compared with plain TCP and a pair of Envoys on the same
 //! link. Needs root.
 //!
-//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay.
+//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a download beside waiting ones.
 
 #[path = "../peers/config.rs"]
 mod config;
+mod crowded;
 mod envoy;
 #[path = "../peers/installed.rs"]
 #[expect(dead_code, reason = "only Envoy is needed")]
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
     let codes = [
         (1..=ROWS.len()).any(is_chosen).then(|| run_on_network("wan", Pair::enter(binary), wan)),
         is_chosen(10).then(|| run_on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
+        is_chosen(11).then(|| run_on_network("wan, crowded", Pair::enter(binary), crowded::measure)),
     ];
     codes.into_iter().flatten().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
 }

@@ -197,6 +197,14 @@ impl Route {
         })
     }
 
+    /// Starts `count` downloads, which nothing reads. They end when their connections are dropped.
+    ///
+    /// # Errors
+    /// If one is refused.
+    pub fn unread_downloads(&self, count: usize) -> io::Result<Vec<TcpStream>> {
+        (0..count).map(|_| self.begin(Transfer::Download).map(BufReader::into_inner)).collect()
+    }
+
     fn begin(&self, transfer: Transfer<'_>) -> io::Result<BufReader<TcpStream>> {
         let mut stream = self.connect()?;
         match transfer {
