@@ -22,6 +22,8 @@ use tokio::time::timeout;
 const MIB: u64 = 1 << 20;
 /// The resident code of the sidecar of a release, rounded up.
 const CODE: u64 = 12 * MIB;
+/// The memory that a proxy keeps after its first calls: sessions, tables and the allocator's first pages.
+const WARM: u64 = 4 * MIB;
 const CHART: Limits = Limits { sidecar: 256 * MIB, gateway: 1024 * MIB };
 /// The memory of a sidecar that sends waiting transfers.
 const SENDER_MAX: u64 = 128 * MIB;
@@ -127,8 +129,8 @@ async fn waiting_transfers_are_all_served_within_the_charts_limits() {
 async fn resting_streams_keep_no_buffers_and_their_memory_is_returned() {
     let stage = Stage::start(Some(CHART)).await;
     for (way, limit) in WAYS.into_iter().zip([100 * MIB, 128 * MIB]) {
-        let idle = stage.pids(way).map(anonymous);
         for kind in [StreamKind::WebSocket, StreamKind::Events, StreamKind::KeepAlive] {
+            let idle = stage.pids(way).map(anonymous);
             let crowd = stage.crowd(way, kind, 5_000).await;
             assert_eq!(crowd.refusals.first(), None);
             assert!(stage.serves(way).await, "{kind:?} through {way:?}");
@@ -141,7 +143,8 @@ async fn resting_streams_keep_no_buffers_and_their_memory_is_returned() {
 
             let busy = used();
             drop(crowd);
-            let is_returned = |side: usize| used()[side] <= idle[side] + (busy[side] - idle[side]) / 4;
+            let is_returned =
+                |side: usize| used()[side] <= idle[side] + (busy[side].saturating_sub(idle[side]) / 4).max(WARM);
             wait_until("the streams' memory to be returned", async || is_returned(0) && is_returned(1)).await;
             assert_within(&stage, way, "afterwards", [limit; 2]);
         }

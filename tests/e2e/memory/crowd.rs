@@ -21,8 +21,8 @@ pub(crate) const TRANSFER_LEN: usize = 2 << 20;
 /// The bytes of the one message of a stream that then rests.
 const MESSAGE_LEN: usize = 100_000;
 const SOCKET_BUFFER: u32 = 32 * 1024;
-/// The clients that connect at the same time. The backlog of a proxy's listener is larger.
-const OPENING_MAX: usize = 800;
+/// The clients that connect at the same time. A gateway lets one address have 512 connections without a request.
+const OPENING_MAX: usize = 500;
 /// The number of polls without a written byte after which all transfers wait.
 const STILL_POLLS: usize = 30;
 
