@@ -1,8 +1,8 @@
 //! Keeps the process within its memory.
 //!
-//! One budget covers the buffers of all streams, and follows the limit of the container. Each buffer holds a [`Charge`].
-//! Before a stream reads or grants more, it asks [`MemoryUsage`] how much it may hold. The ledger measures everything else in
-//! the container, so that new work is refused before the kernel would kill the process.
+//! One budget covers the buffers of all streams, and follows the limit of the container. Each buffer holds a `Charge`.
+//! Before a stream reads or grants more, it asks `MemoryUsage` how much it may hold. The ledger measures everything
+//! else in the container, so that new work is refused before the kernel would kill the process.
 
 mod cgroup;
 mod ledger;
@@ -28,7 +28,8 @@ pub const SIDECAR_SIZE: usize = 256 << 20;
 /// The same for a gateway.
 pub const GATEWAY_SIZE: usize = 1 << 30;
 
-/// How often free pages are returned to the system, and the container's limit and usage are read again: Kubernetes resizes running pods.
+/// How often free pages are returned to the system, and the container's limit and usage are read again: Kubernetes
+/// resizes running pods.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts the intervals between releases.

@@ -7,7 +7,7 @@ pub(crate) const ALLOWANCE_MIN: usize = 4 * 1024;
 /// The allowance once the budget is spent, unless the container is nearly full: one frame of HTTP/2.
 const SPENT_BUDGET_ALLOWANCE: usize = 16 * 1024;
 /// A stream may take this fraction of the free memory, so that those that block one after the other never take all of
-/// it (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+/// it.
 const FREE_PARTS: usize = 16;
 /// The blocked streams share this fraction of the budget. Those that blocked first keep their larger shares until they
 /// are read, so together they can hold several times as much.

@@ -1,7 +1,8 @@
 //! Measures throughput and fairness between two clusters, compared with plain TCP and a pair of Envoys on the same
 //! link. Needs root.
 //!
-//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a download beside waiting ones.
+//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a download beside
+//! waiting ones.
 
 #[path = "../peers/config.rs"]
 mod config;

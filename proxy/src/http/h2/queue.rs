@@ -1,7 +1,7 @@
 //! Counts the data that a stream has given to `h2`, until it is written.
 //!
-//! `h2` queues up to a fixed size for each stream, and does not tell how much it holds. So each chunk reports when it is
-//! dropped.
+//! `h2` queues up to a fixed size for each stream, and does not tell how much it holds. So each chunk reports when it
+//! is dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
