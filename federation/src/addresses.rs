@@ -46,7 +46,7 @@ impl Quarantine {
         self.vips = vips.clone();
     }
 
-    /// Returns the services to release, except those whose address `is_in_use`.
+    /// Returns the services to release, unless `is_in_use` reports that a cluster still uses their address.
     ///
     /// While there is room, a service keeps its address for its return, which helps clients that resolve a name only
     /// once. It does not keep a number beyond a /24, for which some clusters may have no address.

@@ -25,7 +25,7 @@ pub(crate) use usage::{ALLOWANCE_MAX, ALLOWANCE_MIN, MemoryUsage};
 
 /// The size of a sidecar without a memory limit, in bytes: the chart's default limit.
 pub const SIDECAR_SIZE: usize = 256 << 20;
-/// The same for a gateway.
+/// The size of a gateway without a memory limit, in bytes: the chart's default limit.
 pub const GATEWAY_SIZE: usize = 1 << 30;
 
 /// How often free pages are returned to the system, and the container's limit and usage are read again: Kubernetes

@@ -34,8 +34,8 @@ pub const SHARED_HEADER_LIST_BYTES_MAX: u32 = 160 * 1024;
 /// Concurrent requests on one HTTP/2 connection. Applications keep hundreds of streams open, one for each subscription.
 /// nginx allows 128 (`http2_max_concurrent_streams`).
 pub const STREAMS_MAX: u32 = 2_000;
-/// The same for a client within the cluster: half of a service's default limit of connections. A gRPC channel has one
-/// connection, and at this limit it queues all further calls, whereas a data plane opens another session.
+/// Concurrent requests of a client within the cluster: half of a service's default limit of connections. A gRPC channel
+/// has one connection, and at this limit it queues all further calls, whereas a data plane opens another session.
 pub const SINGLE_CLIENT_STREAMS_MAX: u32 = 8_192;
 /// Streams that a client may reset before they are accepted (rapid reset): beyond it, GOAWAY. Envoy allows 250, and
 /// a browser that leaves a page cancels all its requests at once.
@@ -67,8 +67,8 @@ pub const SHARED_RECORDS_MAX: usize = SHARED_FRAME_MAX as usize + 1024;
 pub(super) const FRAME_MAX: u32 = 16 * 1024;
 /// The most bytes that `h2` queues for a stream between data planes. The memory budget may allow less.
 pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
-/// The same for a stream of a client. The small buffer costs no throughput, because it holds only bytes that wait for
-/// the socket, not those in flight.
+/// The most bytes that `h2` queues for a client's stream. The small buffer costs no throughput, because it holds only
+/// bytes that wait for the socket, not those in flight.
 pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);

@@ -29,7 +29,8 @@ const DISCARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The idle time after which both sides are checked for errors. A side that is half-closed is not read, so a keepalive
 /// failure would otherwise go unnoticed.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
-/// The same while a side accepts no data: the other is not read either, and its data takes memory.
+/// The idle time until that check while one side accepts no data. The other side is then not read, and its data takes
+/// memory.
 const BLOCKED_PROBE_INTERVAL: Duration = BROKEN_IDLE_MAX;
 /// How many times progress is checked within one idle timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
