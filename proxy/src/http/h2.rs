@@ -4,6 +4,7 @@
 //! response.
 
 mod authority;
+mod batch;
 mod body;
 pub(crate) mod client;
 mod data;

@@ -13,6 +13,7 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 
+use super::batch::BatchedStream;
 use super::body::{Http2BodyReader, Http2BodyWriter, Http2SendError};
 use super::flow::SessionFlow;
 use super::ping::Pinger;
@@ -60,6 +61,7 @@ impl Http2RequestError {
 /// A connection, which its task has to drive.
 pub(crate) struct Http2ClientConnection {
     connection: h2::client::Connection<Http2Transport, Bytes>,
+    batched: BatchedStream,
     windows: ReceiveWindows,
     liveness: Arc<PeerLiveness>,
     inflow: Arc<Inflow>,
@@ -73,9 +75,9 @@ impl Http2ClientConnection {
 
     /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
-        let Self { mut connection, mut windows, .. } = self;
+        let Self { mut connection, batched, mut windows, .. } = self;
         let running = poll_fn(|cx| {
-            let ended = Pin::new(&mut connection).poll(cx);
+            let ended = batched.in_one_batch(cx, |cx| Pin::new(&mut connection).poll(cx));
             if ended.is_pending() {
                 windows.adjust(cx, &mut connection);
             }
@@ -112,7 +114,8 @@ impl Sender {
         let (io, worn) = wear::watch_client(io);
         let is_session = !matches!(server, ServerKind::Application);
         let inflow = Inflow::new(if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None });
-        let (io, liveness) = Http2Transport::new(io, is_session, inflow.clone());
+        let batched = BatchedStream::new(io);
+        let (io, liveness) = Http2Transport::new(Box::new(batched.clone()), is_session, inflow.clone());
         let mut builder = Builder::new();
         let windows = ReceiveWindows::new(inflow.clone(), SHARED_WINDOW);
         builder
@@ -128,7 +131,7 @@ impl Sender {
         let (requests, connection) = builder.handshake(io).await?;
         Ok((
             Self { requests, inflow: inflow.clone(), worn },
-            Http2ClientConnection { connection, windows, liveness, inflow },
+            Http2ClientConnection { connection, batched, windows, liveness, inflow },
         ))
     }
 

@@ -13,6 +13,7 @@ use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 use tokio::time::sleep;
 
+use super::batch::BatchedStream;
 use super::body::{Http2BodyReader, Http2BodyWriter};
 use super::ping::Pinger;
 use super::transport::Http2Transport;
@@ -115,7 +116,8 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
     let (io, worn) = wear::watch_server(io, error_resets_max(carries));
-    let (io, signs) = Http2Transport::new(io, carries.is_session(), streams.inflow.clone());
+    let batched = BatchedStream::new(io);
+    let (io, signs) = Http2Transport::new(Box::new(batched.clone()), carries.is_session(), streams.inflow.clone());
     let connection_window = if carries.is_session() { SHARED_WINDOW } else { CONNECTION_WINDOW };
     let mut windows = ReceiveWindows::new(streams.inflow.clone(), connection_window);
     let io = if carries == PeerKind::OtherCluster { io.with_lingering_close() } else { io };
@@ -140,7 +142,7 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
     let mut was_idle = false;
     loop {
         let accepting = poll_fn(|cx| {
-            let accepted = connection.poll_accept(cx);
+            let accepted = batched.in_one_batch(cx, |cx| connection.poll_accept(cx));
             if accepted.is_pending() {
                 windows.adjust(cx, &mut connection);
             }
@@ -174,10 +176,8 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
                 let answering = handle(request);
                 let answered = exchange.respond_when_ready(answering, streams.add_stream());
                 match carries {
-                    PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
-                    PeerKind::SingleClient | PeerKind::SameCluster | PeerKind::OtherCluster => {
-                        drop(tokio::spawn(answered))
-                    }
+                    PeerKind::ExternalHosts(quiet) => workers::spawn(watched(quiet, answered)),
+                    PeerKind::SingleClient | PeerKind::SameCluster | PeerKind::OtherCluster => workers::spawn(answered),
                 }
             }
             Some(Err(error)) => return tracing::debug!(%error, "an HTTP/2 connection ended"),
