@@ -1,6 +1,7 @@
 //! Connections below HTTP: accepting, limits, the first bytes, TLS handshakes, and copying bytes.
 
 pub mod accept;
+pub(crate) mod bulk_reader;
 pub mod client_hello;
 pub mod copy;
 pub(crate) mod flow_control;

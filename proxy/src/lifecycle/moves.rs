@@ -21,6 +21,7 @@ use super::drain::SessionDrain;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{MOVE_TIMEOUT, MoveOffer, MoveSignal, Secret, Signals};
 use crate::metrics::FailureReason;
+use crate::net::bulk_reader::BulkReader;
 use crate::net::movable::{Movable, MoveSender};
 use crate::net::tcp::TcpStream;
 
@@ -28,8 +29,11 @@ use crate::net::tcp::TcpStream;
 /// end within this time.
 const MOVE_OFFER_DELAY: Duration = Duration::from_millis(250);
 
+/// The connection below a session that a sidecar serves.
+pub(crate) type InboundSocket = BulkReader<TcpStream>;
+
 /// The new connection of a migrating session, and its source address.
-type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
+type Continuation = (Box<TlsStream<Movable<InboundSocket>>>, IpAddr);
 
 /// The pending offers to move a session, at most one per session, keyed by the hash of their secret. Each names the
 /// caller that may redeem it.
@@ -55,7 +59,7 @@ impl MoveOffers {
     pub(crate) async fn accept_moved_connection(
         &self,
         plane: &DataPlane,
-        mut tls: TlsStream<Movable<TcpStream>>,
+        mut tls: TlsStream<Movable<InboundSocket>>,
         source: IpAddr,
     ) {
         let mut secret = Secret::default();
@@ -104,7 +108,7 @@ pub(crate) struct InboundMoves<'a> {
     /// The workload's address, with the listener's port.
     pub(crate) own: SocketAddr,
     pub(crate) signals: Signals,
-    pub(crate) switch: MoveSender<TcpStream>,
+    pub(crate) switch: MoveSender<InboundSocket>,
 }
 
 impl InboundMoves<'_> {
@@ -147,9 +151,9 @@ impl InboundMoves<'_> {
 
 /// Confirms a move, and returns the new connection once the caller has switched to it. Until then, the old connection
 /// is untouched.
-async fn confirm_move(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpStream> {
+async fn confirm_move(mut tls: Box<TlsStream<Movable<InboundSocket>>>) -> io::Result<InboundSocket> {
     tls.write_u8(1).await?;
     tls.flush().await?;
     let stream = tls.into_inner().0.into_inner();
-    if stream.has_data().await? { Ok(stream) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if stream.get_ref().has_data().await? { Ok(stream) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -20,13 +20,12 @@ use crate::http::h2::signals::{MOVE_ALPN, Signals};
 use crate::http::server::{Answering, PeerKind, REMOTE_LIVENESS_TIMEOUT, SHARED_RECORDS_MAX};
 use crate::http::{RequestBody, h2, reply};
 use crate::lifecycle::drain::belongs_elsewhere;
-use crate::lifecycle::moves::InboundMoves;
+use crate::lifecycle::moves::{InboundMoves, InboundSocket};
 use crate::metrics::{FailureReason, LastCount, ReasonLabels};
 use crate::net::accept::{AcceptedConnection, Lifetime, Tasks};
 use crate::net::limits::ConnectionPermit;
 use crate::net::movable::Movable;
 use crate::net::socket::{BoxedStream, cut_when_revoked, original_destination, set_user_timeout};
-use crate::net::tcp::TcpStream;
 use crate::net::{handshake, send_queue};
 use crate::observe::pairs::LastPair;
 use crate::on_wake::OnWake;
@@ -226,9 +225,10 @@ impl Listener {
     async fn serve_peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: AcceptedConnection) {
         let Some(tls) = self.tls.clone() else { return };
         let AcceptedConnection { stream, peer, life, permit } = accepted;
+        let stream = Movable::new(InboundSocket::new(stream));
         // A completed handshake allows a graceful close, which shows the client that none of its requests was read.
         let handshake = tokio::select! {
-            handshake = handshake::accept_new(&tls, Movable::new(stream), handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
+            handshake = handshake::accept_new(&tls, stream, handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
             () = life.close_pending.cancelled() => return,
         };
         let Some(tls) = handshake else { return };
@@ -236,9 +236,10 @@ impl Listener {
         let permit = Some(Arc::new(permit));
         let source = peer.ip().to_canonical();
         let serving = async move {
-            let tune = |tls: &TlsStream<Movable<TcpStream>>| {
-                set_user_timeout(tls.get_ref().0.get_ref(), REMOTE_LIVENESS_TIMEOUT);
-                tls.get_ref().0.get_ref().kernel_socket().into_iter().for_each(send_queue::tune_send_queue);
+            let tune = |tls: &TlsStream<Movable<InboundSocket>>| {
+                let socket = tls.get_ref().0.get_ref().get_ref();
+                set_user_timeout(socket, REMOTE_LIVENESS_TIMEOUT);
+                socket.kernel_socket().into_iter().for_each(send_queue::tune_send_queue);
             };
             if tls.get_ref().1.alpn_protocol() == Some(MOVE_ALPN) {
                 tune(&tls);

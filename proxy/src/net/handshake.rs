@@ -10,6 +10,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::tcp::TcpStream;
 use crate::metrics::{FailureReason, Metrics};
+use crate::net::bulk_reader::BulkReader;
 use crate::net::limits::PendingConnection;
 use crate::net::movable::Movable;
 use crate::net::socket::Prefixed;
@@ -45,9 +46,9 @@ impl Unread for TcpStream {
     }
 }
 
-impl Unread for Movable<TcpStream> {
+impl Unread for Movable<BulkReader<TcpStream>> {
     async fn begins(&self) -> bool {
-        self.get_ref().begins().await
+        self.get_ref().get_ref().begins().await
     }
 }
 

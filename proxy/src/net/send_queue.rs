@@ -15,6 +15,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+use super::bulk_reader::BulkReader;
 use super::flow_control::growth::WINDOW_MAX;
 use super::tcp::TcpStream;
 
@@ -99,7 +100,7 @@ impl WriteRetry {
 
 /// A connection that uses its whole send buffer once it is tuned.
 pub struct TunableStream {
-    stream: TcpStream,
+    stream: BulkReader<TcpStream>,
     write_retry: Option<WriteRetry>,
 }
 
@@ -107,12 +108,12 @@ impl TunableStream {
     /// Wraps `stream`. Writes pass through unchanged until [`tune_for_wan`](Self::tune_for_wan) is called.
     #[must_use]
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, write_retry: None }
+        Self { stream: BulkReader::new(stream), write_retry: None }
     }
 
     /// Prepares the connection for a link between clusters.
     pub fn tune_for_wan(&mut self) {
-        self.stream.kernel_socket().into_iter().for_each(tune_send_queue);
+        self.stream.get_ref().kernel_socket().into_iter().for_each(tune_send_queue);
         self.write_retry = Some(WriteRetry::default());
     }
 }
@@ -137,7 +138,7 @@ impl AsyncWrite for TunableStream {
     ) -> Poll<io::Result<usize>> {
         let Self { stream, write_retry } = self.get_mut();
         let written = Pin::new(&mut *stream).poll_write_vectored(cx, bufs);
-        let (Some(refill), Some(socket)) = (write_retry, stream.kernel_socket()) else { return written };
+        let (Some(refill), Some(socket)) = (write_retry, stream.get_ref().kernel_socket()) else { return written };
         refill.poll(cx, written, || SockRef::from(socket).send_vectored(bufs))
     }
 
