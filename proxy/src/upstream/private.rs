@@ -23,12 +23,13 @@ const SCHEMES: [&str; 2] = ["ntlm", "negotiate"];
 /// Whether a message is part of a login that holds for its connection. `field` is `Authorization` for requests and
 /// `WWW-Authenticate` for responses.
 pub(crate) fn logs_connection_in(headers: &HeaderMap, field: HeaderName) -> bool {
+    // Only a response may list several schemes in one field, so a request's token is not searched.
+    let schemes_max = if field == AUTHORIZATION { 1 } else { usize::MAX };
     let values = headers.get_all(field).iter();
-    // A response may list several schemes in one field.
-    let mut challenges = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
+    let mut challenges = values.flat_map(|value| value.as_bytes().splitn(schemes_max, |byte| *byte == b','));
     challenges.any(|challenge| {
-        let scheme = challenge.split_whitespace().next().unwrap_or_default();
-        SCHEMES.iter().any(|known| known.eq_ignore_ascii_case(scheme))
+        let scheme = challenge.trim_ascii_start().split(u8::is_ascii_whitespace).next().unwrap_or_default();
+        SCHEMES.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(scheme))
     })
 }
 
