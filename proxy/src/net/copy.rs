@@ -4,7 +4,6 @@ mod lane;
 
 use std::future::{pending, poll_fn};
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -154,11 +153,11 @@ impl BidirectionalCopy<'_, '_> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { client, server, to_server, to_client } = self;
         let had_ended = [to_server.has_ended(), to_client.has_ended()];
-        to_server.advance(cx, pinned(*client), pinned(*server), to_client.saw_reset())?;
+        to_server.advance(cx, *client, *server, to_client.saw_reset())?;
         if to_server.has_ended() && !had_ended[0] {
             deliver_on_close(server.socket());
         }
-        to_client.advance(cx, pinned(*server), pinned(*client), to_server.saw_reset())?;
+        to_client.advance(cx, *server, *client, to_server.saw_reset())?;
         if to_client.has_ended() && !had_ended[1] {
             deliver_on_close(client.socket());
         }
@@ -174,16 +173,12 @@ impl BidirectionalCopy<'_, '_> {
         }
         // A stream within a session has no socket to check, so probe it with an empty write.
         if self.to_server.has_ended() {
-            self.to_client.probe_sink(cx, pinned(self.client));
+            self.to_client.probe_sink(cx, self.client);
         } else if self.to_client.has_ended() {
-            self.to_server.probe_sink(cx, pinned(self.server));
+            self.to_server.probe_sink(cx, self.server);
         }
         Ok(())
     }
-}
-
-fn pinned(side: &mut dyn ByteStream) -> Pin<&mut dyn ByteStream> {
-    Pin::new(side)
 }
 
 /// Propagates a reset to `side`. Ready when the opposite side has failed and `side` can be dropped. `incoming` writes

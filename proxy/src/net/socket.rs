@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use isthmus_identity::TlsPeer;
 use isthmus_identity::tls::AbortableStream;
 use isthmus_identity::tls::dial::{SMALL_SEGMENT, Segments};
@@ -21,10 +21,16 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
+use tokio_util::io::poll_read_buf;
 
 use super::ports;
 use super::send_queue::limit_unsent;
 use super::tcp::{TcpStream, simulated_network};
+use crate::on_wake::OnWake;
+
+/// The most bytes of bulk data that are read or written at once; the memory budget may allow less. With the header of
+/// an HTTP/2 frame (RFC 9113 §4.1), they exactly fill eight TLS records (RFC 8446 §5.1).
+pub(crate) const BULK_CHUNK_MAX: usize = 8 * 16 * 1024 - 9;
 
 /// Connects within `within`, without Nagle's delay.
 ///
@@ -171,6 +177,19 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
         None
     }
 
+    /// Reads up to `len_max` bytes, or none at the end. A stream that already has them in a buffer does not copy them.
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, len_max: usize) -> Poll<io::Result<Bytes>> {
+        let mut chunk = BytesMut::with_capacity(len_max);
+        ready!(poll_read_buf(Pin::new(self), cx, &mut chunk))?;
+        // A mostly empty buffer is not kept, because its data may wait for long.
+        Poll::Ready(Ok(if chunk.len() < len_max / 2 { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() }))
+    }
+
+    /// Like `poll_write`. A stream that has to keep the bytes does not copy them.
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, chunk: &Bytes) -> Poll<io::Result<usize>> {
+        Pin::new(self).poll_write(cx, chunk)
+    }
+
     /// Prepares to reset the stream after the written data is sent. Once this is ready, dropping the stream loses no
     /// data.
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -189,6 +208,14 @@ impl ByteStream for BoxedStream {
         (**self).socket()
     }
 
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, len_max: usize) -> Poll<io::Result<Bytes>> {
+        (**self).poll_read_chunk(cx, len_max)
+    }
+
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, chunk: &Bytes) -> Poll<io::Result<usize>> {
+        (**self).poll_write_chunk(cx, chunk)
+    }
+
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         (**self).poll_reset(cx)
     }
@@ -203,6 +230,17 @@ impl ByteStream for TcpStream {
 impl<S: ByteStream> ByteStream for Prefixed<S> {
     fn socket(&self) -> Option<&TcpStream> {
         self.stream.socket()
+    }
+
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, len_max: usize) -> Poll<io::Result<Bytes>> {
+        if self.prefix.is_empty() {
+            return self.stream.poll_read_chunk(cx, len_max);
+        }
+        Poll::Ready(Ok(self.prefix.split_to(self.prefix.len().min(len_max))))
+    }
+
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, chunk: &Bytes) -> Poll<io::Result<usize>> {
+        self.stream.poll_write_chunk(cx, chunk)
     }
 
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -279,10 +317,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
 
 /// Breaks `stream` when `peer` is [revoked](TlsPeer::revoked). Other reasons to distrust it leave time to finish.
 pub(crate) fn cut_when_revoked<S>(stream: S, peer: Arc<TlsPeer>) -> AbortableStream<S> {
-    AbortableStream::new(stream, async move {
+    let revoked = async move {
         peer.revoked().await;
         tracing::warn!(peer = %peer.id(), "session cut: its key is denied, or its cluster was removed");
-    })
+    };
+    AbortableStream::new(stream, OnWake::new(revoked))
 }
 
 #[cfg(test)]

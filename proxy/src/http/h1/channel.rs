@@ -17,13 +17,13 @@ use tokio_util::io::poll_read_buf;
 
 use super::framing::{BodyFrame, Decoder, Framing, FramingError};
 use crate::memory;
-use crate::net::socket::{BoxedStream, Prefixed, is_broken};
+use crate::net::socket::{BULK_CHUNK_MAX, BoxedStream, Prefixed, is_broken};
 use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
 const HEAD_READ: usize = 4 * 1024;
-/// The most bytes of a body that are read or written at once. The memory budget may allow less.
-const BODY_READ_MAX: usize = 64 * 1024;
+/// The most bytes that are buffered of a peer's next message while it waits for a response.
+const PIPELINED_MAX: usize = 64 * 1024;
 /// The largest buffer that an idle connection keeps, enough for most heads.
 const KEPT_MAX: usize = 1024;
 /// The largest output buffer that a message keeps between two writes. A stream of events may then rest for hours.
@@ -79,7 +79,7 @@ fn wait(waiting: &mut Option<Waker>, cx: &Context<'_>) {
 }
 
 fn buffer_len_max() -> usize {
-    BODY_READ_MAX.min(memory::usage().allowance())
+    BULK_CHUNK_MAX.min(memory::usage().allowance())
 }
 
 /// Reads about `wanted` bytes into `input`. A buffer that stays mostly empty is replaced by one that fits, because its
@@ -294,7 +294,7 @@ impl Channel {
             return self.poll_broken(cx);
         }
         self.reset_check = None;
-        while self.input.len() < BODY_READ_MAX {
+        while self.input.len() < PIPELINED_MAX {
             match ready!(self.poll_fill(cx)) {
                 Ok(1..) => {}
                 // A half-close: the buffered bytes may be all that the peer sends through a tunnel.

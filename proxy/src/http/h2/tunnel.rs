@@ -67,6 +67,29 @@ impl Http2Tunnel {
         }
     }
 
+    /// Sends as many of `len` bytes as the peer takes. `first` returns that many.
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        len: usize,
+        first: impl FnOnce(usize) -> Bytes,
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.queue.poll_room(cx));
+        self.outgoing.reserve_capacity(len);
+        while self.outgoing.capacity() == 0 {
+            if !matches!(ready!(self.outgoing.poll_capacity(cx)), Some(Ok(_))) {
+                return Poll::Ready(Err(self.refusal(cx)));
+            }
+        }
+        let count = self.outgoing.capacity().min(len);
+        self.send_meter.iter_mut().for_each(|meter| meter.count_chunk(count));
+        let data = self.queue.count(first(count));
+        match self.outgoing.send_data(data, false) {
+            Ok(()) => Poll::Ready(Ok(count)),
+            Err(_) => Poll::Ready(Err(self.refusal(cx))),
+        }
+    }
+
     /// Why nothing more can be written.
     fn refusal(&mut self, cx: &mut Context<'_>) -> io::Error {
         match self.outgoing.poll_reset(cx) {
@@ -85,6 +108,32 @@ fn to_io(error: h2::Error) -> io::Error {
 }
 
 impl ByteStream for Http2Tunnel {
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, len_max: usize) -> Poll<io::Result<Bytes>> {
+        while self.unread.is_empty() {
+            match ready!(self.incoming.poll(cx)) {
+                Some(Ok(data)) => self.unread = data,
+                Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
+                None => {
+                    let trailers = ready!(self.incoming.poll_trailers(cx)).and_then(Result::ok);
+                    let is_reset = trailers.is_some_and(|trailers| trailers.contains_key(RESET_TRAILER));
+                    return Poll::Ready(if is_reset {
+                        Err(io::ErrorKind::ConnectionReset.into())
+                    } else {
+                        Ok(Bytes::new())
+                    });
+                }
+            }
+        }
+        let count = self.unread.len().min(len_max);
+        self.incoming.release(count);
+        // Unlike `advance`, this frees the frame with its last byte.
+        Poll::Ready(Ok(self.unread.split_to(count)))
+    }
+
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, chunk: &Bytes) -> Poll<io::Result<usize>> {
+        self.poll_send(cx, chunk.len(), |count| chunk.slice(..count))
+    }
+
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if matches!(self.sending, SendState::Open) {
             self.sending = SendState::Reset;
@@ -112,21 +161,8 @@ impl AsyncRead for Http2Tunnel {
             self.incoming.join(cx);
             return Poll::Ready(Ok(()));
         }
-        while self.unread.is_empty() {
-            match ready!(self.incoming.poll(cx)) {
-                Some(Ok(data)) => self.unread = data,
-                Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
-                None => {
-                    let trailers = ready!(self.incoming.poll_trailers(cx)).and_then(Result::ok);
-                    let is_reset = trailers.is_some_and(|trailers| trailers.contains_key(RESET_TRAILER));
-                    return Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) });
-                }
-            }
-        }
-        let count = self.unread.len().min(buf.remaining());
-        // Unlike `advance`, this frees the frame with its last byte.
-        buf.put_slice(&self.unread.split_to(count));
-        self.incoming.release(count);
+        let chunk = ready!(self.poll_read_chunk(cx, buf.remaining()))?;
+        buf.put_slice(&chunk);
         Poll::Ready(Ok(()))
     }
 }
@@ -137,20 +173,7 @@ impl AsyncWrite for Http2Tunnel {
             let is_broken = self.outgoing.poll_reset(cx).is_ready();
             return Poll::Ready(if is_broken { Err(self.refusal(cx)) } else { Ok(0) });
         }
-        ready!(self.queue.poll_room(cx));
-        self.outgoing.reserve_capacity(bytes.len());
-        while self.outgoing.capacity() == 0 {
-            if !matches!(ready!(self.outgoing.poll_capacity(cx)), Some(Ok(_))) {
-                return Poll::Ready(Err(self.refusal(cx)));
-            }
-        }
-        let count = self.outgoing.capacity().min(bytes.len());
-        self.send_meter.iter_mut().for_each(|meter| meter.count_chunk(count));
-        let data = self.queue.count(Bytes::copy_from_slice(&bytes[..count]));
-        match self.outgoing.send_data(data, false) {
-            Ok(()) => Poll::Ready(Ok(count)),
-            Err(_) => Poll::Ready(Err(self.refusal(cx))),
-        }
+        self.poll_send(cx, bytes.len(), |count| Bytes::copy_from_slice(&bytes[..count]))
     }
 
     /// The connection's task writes by itself.

@@ -1,4 +1,5 @@
 use isthmus_tests::harness::pace_clock;
+use std::pin::Pin;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, Join, ReadBuf, duplex, join, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
