@@ -1,7 +1,7 @@
-//! Moves bytes between two sockets: `splice` through a pipe, so that they never enter this process.
+//! Moves bytes between two sockets. Bulk data takes `splice` through a pipe, and never enters this process.
 //!
-//! The first bytes are copied, because creating a pipe costs more than copying a handshake and a few requests. When the
-//! system has no pipe to give, all bytes are copied.
+//! Messages are copied: that takes two system calls, and a splice three. When the system has no pipe to give, all bytes
+//! are copied.
 
 use std::future::poll_fn;
 use std::io::{self, Read};
@@ -26,14 +26,12 @@ use crate::metrics::Metrics;
 use crate::net::copy::{IDLE_MAX, ProgressCounter};
 use crate::net::send_queue::{self, WriteRetry};
 
-/// Bytes that one direction copies before it creates a pipe.
-const COPIED_FIRST: u64 = 64 * 1024;
-/// Bytes copied at once, on the stack.
-const PIECE: usize = 4 * 1024;
-/// Reads passed on after one direction failed: enough for a TLS alert or a short response.
-const LAST_PIECES: usize = 4;
+/// Bytes copied at once, on the stack. A source that has as many is sending bulk data.
+const PIECE: usize = 32 * 1024;
 /// Bytes per splice: the default capacity of a pipe (pipe(7)). A larger pipe is no faster.
 const CHUNK: usize = 64 * 1024;
+/// A splice of fewer bytes ends the bulk data. It is less than a piece, because a transfer's reads vary in size.
+const SPLICE_MIN: usize = 4 * 1024;
 /// The idle timeout after the upstream has closed: a client whose handshake was refused must not keep its connection
 /// slot.
 const HALF_CLOSED_IDLE_MAX: Duration = Duration::from_secs(10);
@@ -71,22 +69,9 @@ pub async fn relay(
     let ended = AtomicBool::new(false);
     let (from_client, to_client) = client.split();
     let (from_upstream, to_upstream) = upstream.split();
-    let mut there = OneWay {
-        from: from_client,
-        to: to_upstream,
-        moved: &moved,
-        ended: &ended,
-        lags: AtomicBool::default(),
-        metrics,
-    };
-    let mut back = OneWay {
-        from: from_upstream,
-        to: to_client,
-        moved: &moved,
-        ended: &ended,
-        lags: AtomicBool::default(),
-        metrics,
-    };
+    let one_way = |from, to| OneWay { from, to, moved: &moved, ended: &ended, lags: false, total: 0, metrics };
+    let mut there = one_way(from_client, to_upstream);
+    let mut back = one_way(from_upstream, to_client);
     let has_closed = Notify::new();
     let both = async {
         let both = tokio::try_join!(there.run(), back.run().inspect(|_| has_closed.notify_one()));
@@ -112,11 +97,21 @@ pub async fn relay(
 struct Pipe {
     out: OwnedFd,
     into: OwnedFd,
+    write_retry: WriteRetry,
 }
 
-fn new_pipe() -> rustix::io::Result<Pipe> {
-    let (out, into) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-    Ok(Pipe { out, into })
+impl Pipe {
+    fn new() -> rustix::io::Result<Self> {
+        let (out, into) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+        Ok(Self { out, into, write_retry: WriteRetry::default() })
+    }
+}
+
+/// Why the copying of messages has stopped.
+#[derive(PartialEq, Eq)]
+enum CopyEnd {
+    Bulk,
+    Closed,
 }
 
 /// One direction of a session.
@@ -127,28 +122,26 @@ struct OneWay<'a> {
     /// Whether one direction has ended.
     ended: &'a AtomicBool,
     /// Whether some bytes were read but not yet written.
-    lags: AtomicBool,
+    lags: bool,
+    /// The bytes passed on.
+    total: u64,
     metrics: &'a Metrics,
 }
 
 impl OneWay<'_> {
     /// Relays until the source ends, then passes the end on.
     async fn run(&mut self) -> io::Result<u64> {
-        let (copied, mut is_over) = self.copy(COPIED_FIRST).await?;
-        let mut total = copied;
-        if !is_over {
-            send_queue::tune_send_queue(self.to.as_ref());
-            match new_pipe() {
-                Ok(pipe) => total += self.splice(&pipe).await?,
-                Err(_) => {
-                    while !is_over {
-                        let (copied, over) = self.copy(u64::MAX).await?;
-                        total += copied;
-                        is_over = over;
-                    }
-                }
+        let mut pipe = None;
+        while self.copy_messages().await? == CopyEnd::Bulk {
+            let pipe = pipe.get_or_insert_with(|| {
+                send_queue::tune_send_queue(self.to.as_ref());
+                Pipe::new()
+            });
+            if let Ok(pipe) = pipe {
+                self.splice_bulk(pipe).await?;
             }
         }
+
         // Once both have ended, closing the sockets does the same.
         if !self.ended.swap(true, Ordering::Relaxed) {
             match SockRef::from(self.to.as_ref()).shutdown(std::net::Shutdown::Write) {
@@ -157,52 +150,48 @@ impl OneWay<'_> {
                 _ => {}
             }
         }
-        Ok(total)
+        Ok(self.total)
     }
 
     /// After a failure, passes on the bytes already received: the peer may have sent its reason before closing.
-    fn forward_remaining(&self) {
-        if self.lags.load(Ordering::Relaxed) {
+    fn forward_remaining(&mut self) {
+        if self.lags {
             return;
         }
         let mut buffer = [0; PIECE];
-        let from = SockRef::from(self.from.as_ref());
-        for _ in 0..LAST_PIECES {
-            // Reads from the kernel, which may have data unknown to the runtime.
-            let Ok(read @ 1..) = (&*from).read(&mut buffer) else { return };
-            match self.to.try_write(&buffer[..read]) {
-                Ok(written) if written == read => self.count_bytes(written as u64),
-                _ => return,
-            }
+        // Reads from the kernel, which may have data unknown to the runtime.
+        let read = (&*SockRef::from(self.from.as_ref())).read(&mut buffer);
+        if let Ok(written) = read.and_then(|read| self.to.try_write(&buffer[..read])) {
+            self.count_bytes(written);
         }
     }
 
-    fn count_bytes(&self, count: u64) {
+    fn count_bytes(&mut self, count: usize) {
         self.moved.note();
-        self.metrics.passthrough.inc_by(count);
+        self.total += count as u64;
+        self.metrics.passthrough.inc_by(count as u64);
     }
 
-    /// Copies until `most` bytes are reached or the source ends. Returns the number copied and whether the source
-    /// ended. Holds no buffer while it waits.
-    async fn copy(&mut self, most: u64) -> io::Result<(u64, bool)> {
-        let mut total = 0;
-        while total < most {
+    /// Copies until a read fills a whole piece, or the source ends. Holds no buffer while it waits.
+    async fn copy_messages(&mut self) -> io::Result<CopyEnd> {
+        loop {
             let (read, left) = poll_fn(|cx| self.poll_copy_once(cx)).await?;
             if read == 0 {
-                return Ok((total, true));
+                return Ok(CopyEnd::Closed);
             }
-            self.lags.store(!left.is_empty(), Ordering::Relaxed);
+            self.lags = true;
             self.to.write_all(&left).await?;
-            self.lags.store(false, Ordering::Relaxed);
+            self.lags = false;
             self.count_bytes(read);
-            total += read;
+            if read == PIECE {
+                return Ok(CopyEnd::Bulk);
+            }
         }
-        Ok((total, false))
     }
 
     /// Reads once, and writes as much as the sink accepts without blocking. Returns the number of bytes read, and the
     /// unwritten bytes. A short read shows that the source is empty, which saves a second read.
-    fn poll_copy_once(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(u64, Vec<u8>)>> {
+    fn poll_copy_once(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(usize, Vec<u8>)>> {
         let mut space = [MaybeUninit::uninit(); PIECE];
         let mut buffer = ReadBuf::uninit(&mut space);
         ready!(Pin::new(&mut self.from).poll_read(cx, &mut buffer))?;
@@ -215,38 +204,39 @@ impl OneWay<'_> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(error) => return Poll::Ready(Err(error)),
         };
-        Poll::Ready(Ok((read.len() as u64, read[written..].to_vec())))
+        Poll::Ready(Ok((read.len(), read[written..].to_vec())))
     }
 
-    /// Splices until the source ends. The pipe is empty before each fill, so a fill that would block waits for the
-    /// source, never for the pipe.
-    async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
+    /// Splices until the source has only a message, or ends. The pipe is empty before each fill, so a fill
+    /// that would block waits for the source, never for the pipe.
+    async fn splice_bulk(&mut self, Pipe { out, into, write_retry }: &mut Pipe) -> io::Result<()> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
-        let from: &tokio::net::TcpStream = self.from.as_ref();
-        let to: &tokio::net::TcpStream = self.to.as_ref();
-        let mut total = 0;
-        let mut refill = WriteRetry::default();
         loop {
-            let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
+            let from: &tokio::net::TcpStream = self.from.as_ref();
+            let to: &tokio::net::TcpStream = self.to.as_ref();
+            let fill = || retry_interrupted(|| splice(from, None, &*into, None, CHUNK, FLAGS));
             let filled = from.async_io(Interest::READABLE, fill).await?;
-            if filled == 0 {
-                return Ok(total);
-            }
+
             let mut left = filled;
-            self.lags.store(true, Ordering::Relaxed);
+            self.lags = true;
             while left > 0 {
-                let drain = move || retry_interrupted(|| splice(&pipe.out, None, to, None, left, FLAGS));
-                let mut usual = pin!(to.async_io(Interest::WRITABLE, drain));
-                let drained = poll_fn(|cx| {
-                    let drained = usual.as_mut().poll(cx);
-                    refill.poll(cx, drained, drain)
-                });
-                left -= drained.await?;
+                let drain = || retry_interrupted(|| splice(&*out, None, to, None, left, FLAGS));
+                let drained = {
+                    let mut usual = pin!(to.async_io(Interest::WRITABLE, drain));
+                    poll_fn(|cx| {
+                        let drained = usual.as_mut().poll(cx);
+                        write_retry.poll(cx, drained, drain)
+                    })
+                    .await?
+                };
+                left -= drained;
                 self.moved.note();
             }
-            self.lags.store(false, Ordering::Relaxed);
-            total += filled as u64;
-            self.metrics.passthrough.inc_by(filled as u64);
+            self.lags = false;
+            self.count_bytes(filled);
+            if filled < SPLICE_MIN {
+                return Ok(());
+            }
         }
     }
 }

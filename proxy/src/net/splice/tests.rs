@@ -69,6 +69,19 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
 }
 
 #[tokio::test]
+async fn messages_between_bulk_data_arrive_at_once_and_in_order() {
+    let (mut client, client_side) = pair().await;
+    let (upstream_side, mut server) = pair().await;
+    tokio::spawn(async move { relay(client_side.into(), Bytes::new(), upstream_side.into(), &metrics()).await });
+    for len in [10, PIECE, 10, 10, 1 << 20, SPLICE_MIN, 10, PIECE + 1, 10] {
+        let sent: Vec<u8> = (0..=250).cycle().take(len).collect();
+        let mut arrived = vec![0; len];
+        tokio::try_join!(client.write_all(&sent), server.read_exact(&mut arrived)).expect("relayed");
+        assert!(arrived == sent, "{len}");
+    }
+}
+
+#[tokio::test]
 async fn a_reset_ends_the_relay() {
     let (client, client_side) = pair().await;
     let (upstream_side, mut server) = pair().await;
