@@ -76,7 +76,7 @@ pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Gateway
     // Start a new runtime after each rejoin, so that no task of the previous membership survives.
     loop {
         let serving = serve_membership(config.clone(), join.clone(), pod.clone());
-        if isthmus_proxy::app::multi_thread_builder().enable_all().build()?.block_on(serving)?.is_break() {
+        if isthmus_proxy::workers::block_on(None, serving)??.is_break() {
             return Ok(());
         }
     }

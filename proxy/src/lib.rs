@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `idle_time`, `on_wake` | the age of unused entries; polling only after a wake-up |
 //! | `memory`, `rate_limit` | the budget of buffers; counters of rate limits |
+//! | `workers` | the threads on which traffic runs |
 //! | `comparisons`, `observe`, `plugins` | brownout detection; metrics, logs and spans of calls; plug-in processes |
 //! | `metrics` | the proxy's own metrics |
 //! | `net` | connections below HTTP |
@@ -44,6 +45,7 @@ pub mod redirect;
 mod span_export;
 pub mod status;
 pub mod upstream;
+pub mod workers;
 pub mod workload_api;
 
 pub use data_plane::{DataPlane, LookupSender};

@@ -19,7 +19,7 @@ use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
 use isthmus_proxy::listeners::serve_terminated;
 use isthmus_proxy::metrics::{Direction, FailureReason};
-use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
+use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener, Tasks};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits, PendingConnection};
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, ok_or_count_failure};
@@ -30,7 +30,6 @@ use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -179,19 +178,18 @@ impl ListenerState {
         mut used: mpsc::Receiver<(TcpStream, CancellationToken)>,
         limit: ConnectionLimit,
     ) {
-        let mut tasks = JoinSet::new();
+        let tasks = Tasks::new(self.shutdown.clone());
         while let Some(Some((stream, moves))) = self.shutdown.run_until_cancelled(used.recv()).await {
-            while tasks.try_join_next().is_some() {}
             let (Ok(peer), shared) = (stream.peer_addr(), self.clone()) else { continue };
             match limit.try_admit(peer.ip()) {
                 Ok(entry) => {
                     let admitted = AdmittedConnection { stream, peer, entry, relayed: Some(moves) };
-                    tasks.spawn(async move { shared.serve_connection(admitted).await });
+                    tasks.life().spawn(async move { shared.serve_connection(admitted).await });
                 }
                 Err(reason) => self.metrics().count_refusal(reason),
             }
         }
-        while tasks.join_next().await.is_some() {}
+        tasks.wait_for_tasks().await;
     }
 
     async fn serve_connection(&self, mut admitted: AdmittedConnection) {

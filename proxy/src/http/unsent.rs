@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::Body;
 use super::body::BodyError;
 use crate::memory::BlockedStream;
+use crate::workers;
 
 /// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
 /// planes, for which slow peers need a while.
@@ -84,7 +85,7 @@ pub(super) type ResponseGuard = oneshot::Sender<()>;
 /// Sends the `rest` of a request.
 pub(super) fn send_on(mut rest: impl Rest) -> ResponseGuard {
     let (answering, answered) = oneshot::channel();
-    tokio::spawn(async move {
+    workers::spawn(async move {
         tokio::select! {
             () = poll_fn(|cx| rest.poll_sent(cx)) => return,
             _ = answered => {}

@@ -26,6 +26,7 @@ use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
 use crate::net::send_queue::limit_unsent;
 use crate::net::socket::enable_keepalive;
 use crate::on_wake::OnWake;
+use crate::workers;
 
 /// Pause after an accept that failed for lack of resources (file descriptors, memory), so that the loop
 /// does not spin until some are freed.
@@ -131,31 +132,32 @@ pub struct Lifetime {
 /// Waits for the tasks of a [`Lifetime`]. Dropping it drops them, so that they also end when the wait is
 /// cancelled.
 #[derive(Debug)]
-pub(crate) struct Tasks {
+pub struct Tasks {
     life: Lifetime,
     _stop: DropGuard,
 }
 
 impl Lifetime {
     /// Runs `task` until it ends or is stopped.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed first: spawning moves a future a few times, and an async block has room for it twice. One type for all
         // also means that the code that runs tasks is compiled once.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
         let stop = OnWake::new(self.stop.clone().cancelled_owned());
-        self.tasks.spawn(async move {
+        workers::spawn(self.tasks.track_future(async move {
             tokio::select! {
                 biased;
                 () = task => {}
                 () = stop => {}
             }
-        });
+        }));
     }
 }
 
 impl Tasks {
     /// No tasks yet. `drain` asks them to finish.
-    pub(crate) fn new(drain: CancellationToken) -> Self {
+    #[must_use]
+    pub fn new(drain: CancellationToken) -> Self {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         Self {
@@ -165,12 +167,13 @@ impl Tasks {
     }
 
     /// The handle that tasks get.
-    pub(crate) fn life(&self) -> &Lifetime {
+    #[must_use]
+    pub fn life(&self) -> &Lifetime {
         &self.life
     }
 
     /// Waits until all tasks have ended. There is no timeout: the caller drops this future to stop waiting.
-    pub(crate) async fn wait_for_tasks(self) {
+    pub async fn wait_for_tasks(self) {
         self.life.tasks.close();
         let opening_timeout = async {
             self.life.drain.cancelled().await;

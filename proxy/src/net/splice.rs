@@ -67,8 +67,8 @@ pub async fn relay(
     };
     let moved = ProgressCounter::default();
     let ended = AtomicBool::new(false);
-    let (from_client, to_client) = client.split();
-    let (from_upstream, to_upstream) = upstream.split();
+    let (from_client, to_client) = client.follow_reader().split();
+    let (from_upstream, to_upstream) = upstream.follow_reader().split();
     let one_way = |from, to| OneWay { from, to, moved: &moved, ended: &ended, lags: false, total: 0, metrics };
     let mut there = one_way(from_client, to_upstream);
     let mut back = one_way(from_upstream, to_client);

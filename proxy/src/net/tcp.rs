@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,6 +16,7 @@ use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 
 use super::ports;
+use crate::workers;
 
 thread_local! {
     static NETWORK: RefCell<Option<Arc<dyn VirtualNetwork>>> = const { RefCell::new(None) };
@@ -57,14 +59,14 @@ pub(crate) fn simulated_network() -> Option<Arc<dyn VirtualNetwork>> {
 #[derive(Debug)]
 pub enum TcpStream {
     /// A socket.
-    Kernel(tokio::net::TcpStream),
+    Kernel(KernelSocket),
     /// A connection of a [`VirtualNetwork`].
     Simulated(Box<dyn SimulatedStream>),
 }
 
 impl From<tokio::net::TcpStream> for TcpStream {
     fn from(socket: tokio::net::TcpStream) -> Self {
-        Self::Kernel(socket)
+        Self::Kernel(KernelSocket { socket, is_on_primary: workers::is_primary(), has_waiting_writer: false })
     }
 }
 
@@ -77,14 +79,14 @@ impl TcpStream {
         let new_socket = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
         match simulated_network() {
             Some(network) => network.connect(address).await,
-            None => ports::connect(address, new_socket).await.map(Self::Kernel),
+            None => ports::connect(address, new_socket).await.map(Self::from),
         }
     }
 
     /// Returns the kernel socket, for socket options and system calls. `None` for a simulated connection.
     #[must_use]
     pub fn kernel_socket(&self) -> Option<&tokio::net::TcpStream> {
-        if let Self::Kernel(socket) = self { Some(socket) } else { None }
+        if let Self::Kernel(kernel) = self { Some(&kernel.socket) } else { None }
     }
 
     /// Returns the local address.
@@ -93,7 +95,7 @@ impl TcpStream {
     /// The system's error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
-            Self::Kernel(socket) => socket.local_addr(),
+            Self::Kernel(kernel) => kernel.socket.local_addr(),
             Self::Simulated(stream) => Ok(stream.addresses().0),
         }
     }
@@ -104,7 +106,7 @@ impl TcpStream {
     /// The system's error.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
-            Self::Kernel(socket) => socket.peer_addr(),
+            Self::Kernel(kernel) => kernel.socket.peer_addr(),
             Self::Simulated(stream) => Ok(stream.addresses().1),
         }
     }
@@ -115,23 +117,69 @@ impl TcpStream {
     /// When the connection breaks.
     pub async fn has_data(&self) -> io::Result<bool> {
         match self {
-            Self::Kernel(socket) => Ok(socket.peek(&mut [0]).await? > 0),
+            Self::Kernel(kernel) => Ok(kernel.socket.peek(&mut [0]).await? > 0),
             Self::Simulated(stream) => poll_fn(|cx| stream.poll_has_data(cx)).await,
         }
     }
 
-    fn writer(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
-        Pin::new(match self.get_mut() {
-            Self::Kernel(socket) => socket,
-            Self::Simulated(stream) => stream,
-        })
+    fn poll_write_with<T>(
+        self: Pin<&mut Self>,
+        write: impl FnOnce(Pin<&mut (dyn AsyncWrite + Unpin)>) -> Poll<T>,
+    ) -> Poll<T> {
+        match self.get_mut() {
+            Self::Kernel(kernel) => {
+                let written = write(Pin::new(&mut kernel.socket));
+                kernel.has_waiting_writer = written.is_pending();
+                written
+            }
+            Self::Simulated(stream) => write(Pin::new(stream)),
+        }
+    }
+}
+
+/// A socket whose readiness is reported by the runtime of its reader. Another runtime's thread would have to wake the
+/// reader's for each message.
+#[derive(Debug)]
+pub struct KernelSocket {
+    socket: tokio::net::TcpStream,
+    /// Whether the socket is registered with the [primary](workers).
+    is_on_primary: bool,
+    /// Whether a task waits for the present registration to report room. It may not be the reader's task.
+    has_waiting_writer: bool,
+}
+
+impl KernelSocket {
+    /// Returns the socket, registered with the calling thread's runtime if possible.
+    pub(super) fn follow_reader(&mut self) -> &mut tokio::net::TcpStream {
+        if self.must_follow() {
+            self.is_on_primary = workers::is_primary();
+            // With a second descriptor, a failure leaves the connection as it was.
+            let duplicate = self.socket.as_fd().try_clone_to_owned();
+            match duplicate.and_then(|duplicate| tokio::net::TcpStream::from_std(duplicate.into())) {
+                Ok(socket) => self.socket = socket,
+                Err(error) => tracing::debug!(%error, "a connection stays with its former thread"),
+            }
+        }
+        &mut self.socket
+    }
+
+    fn must_follow(&self) -> bool {
+        self.is_on_primary != workers::is_primary() && !self.has_waiting_writer
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.must_follow() {
+            // The task has to repeat its other waits for this socket, which end with the former registration.
+            cx.waker().wake_by_ref();
+        }
+        Pin::new(self.follow_reader()).poll_read(cx, buf)
     }
 }
 
 impl AsyncRead for TcpStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Kernel(socket) => Pin::new(socket).poll_read(cx, buf),
+            Self::Kernel(kernel) => kernel.poll_read(cx, buf),
             Self::Simulated(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
@@ -139,7 +187,7 @@ impl AsyncRead for TcpStream {
 
 impl AsyncWrite for TcpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.writer().poll_write(cx, buf)
+        self.poll_write_with(|stream| stream.poll_write(cx, buf))
     }
 
     fn poll_write_vectored(
@@ -147,7 +195,7 @@ impl AsyncWrite for TcpStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.writer().poll_write_vectored(cx, bufs)
+        self.poll_write_with(|stream| stream.poll_write_vectored(cx, bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -159,6 +207,6 @@ impl AsyncWrite for TcpStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.writer().poll_shutdown(cx)
+        self.poll_write_with(|stream| stream.poll_shutdown(cx))
     }
 }

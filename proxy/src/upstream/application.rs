@@ -36,6 +36,7 @@ use crate::net::ports::PortsExhausted;
 use crate::net::socket::{BoxedStream, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::upstream::session::SessionSendError;
+use crate::workers;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
 /// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried
@@ -390,7 +391,7 @@ impl ApplicationPool {
             builder.initial_max_send_streams(streams_max);
         });
         let (sender, connection) = opened.await.map_err(|error| AppError::Connect(address, io::Error::other(error)))?;
-        tokio::spawn(async move {
+        workers::spawn(async move {
             if let Err(error) = connection.run().await {
                 tracing::debug!(%address, %error, "connection to the application ended");
             }

@@ -35,6 +35,7 @@ use crate::memory::OpenStream;
 use crate::net::flow_control::CONNECTION_WINDOW;
 use crate::net::socket::BoxedStream;
 use crate::on_wake::OnWake;
+use crate::workers;
 
 /// The open streams of one client's connection.
 struct ServerStreams {

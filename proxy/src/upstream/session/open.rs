@@ -23,6 +23,7 @@ use crate::observe::peer::SessionPair;
 use crate::on_wake::OnWake;
 use crate::upstream::dial::{DialedSession, FirstMessage};
 use crate::upstream::streams::StreamCount;
+use crate::workers;
 
 /// The stream limit assumed until the peer's SETTINGS arrive. Earlier Isthmus versions have this limit.
 const STREAMS_ASSUMED: usize = 256;
@@ -108,7 +109,7 @@ impl Session {
                 never = moving => match never {},
             }
         });
-        tokio::spawn(drive_connection(
+        workers::spawn(drive_connection(
             connection,
             watching,
             first_message,
