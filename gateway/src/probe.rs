@@ -20,6 +20,7 @@ use isthmus_model::health::LocalHealth;
 use isthmus_model::value::map::OrdMap;
 use isthmus_proxy::net::ports::PortsExhausted;
 use isthmus_proxy::net::tcp::TcpStream;
+use isthmus_runtime::grid::sleep_about;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -204,7 +205,7 @@ async fn run_probes(
             is_news
         });
         drop(first_round.take());
-        tokio::time::sleep(INTERVAL).await;
+        sleep_about(INTERVAL).await;
     }
 }
 

@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use isthmus_runtime::grid::set_grid_origin;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -56,8 +57,10 @@ pub fn block_on<T>(threads: Option<usize>, main: impl Future<Output = T>) -> io:
     let join_pool = {
         let other = primary.handle().clone();
         let is_spread = is_spread.clone();
+        let built_at = Instant::now();
         move || {
             ROLE.set(Some(ThreadRole { other: other.clone(), is_spread: is_spread.clone(), meter: None }));
+            set_grid_origin(built_at);
         }
     };
     let pool = build_pool(threads, join_pool.clone())?;

@@ -1,7 +1,8 @@
-//! Additions to tokio that several crates need: a [fair queue](fair_queue) for work, and [`delegate_write!`] for
-//! wrappers of streams.
+//! Additions to tokio that several crates need: a [fair queue](fair_queue) for work, a [grid] for timers, and
+//! [`delegate_write!`] for wrappers of streams.
 
 pub mod fair_queue;
+pub mod grid;
 
 /// Implements methods of `AsyncWrite` by calling the same methods of a field.
 ///

@@ -20,6 +20,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::digest::Digest;
+use isthmus_runtime::grid::sleep_about;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -172,7 +173,7 @@ impl RootKeyKeeper {
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(LOOK_INTERVAL) => {}
+                () = sleep_about(LOOK_INTERVAL) => {}
                 changed = registry.changed() => if changed.is_err() { return },
             }
         }

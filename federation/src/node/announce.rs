@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use isthmus_model::registry::trust::Custody;
 use isthmus_model::value::backoff::Backoff;
-use tokio::time::{Instant, sleep, timeout};
+use isthmus_runtime::grid::sleep_about;
+use tokio::time::{Instant, timeout};
 
 use super::context::NodeContext;
 use crate::raft::resignations::Resignation;
@@ -36,7 +37,7 @@ pub(super) async fn repeat_announcements(context: Arc<NodeContext>) {
             announce_to_peers(&context).await;
             due_at = Instant::now() + ANNOUNCE_BACKOFF.delay(unchanged.1.elapsed());
         }
-        sleep(ANNOUNCE_INTERVAL).await;
+        sleep_about(ANNOUNCE_INTERVAL).await;
     }
 }
 

@@ -6,6 +6,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::declaration::{Declaration, DeclarationHistory};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_runtime::grid::sleep_about;
 use tokio::time::sleep;
 
 use super::Handle;
@@ -50,7 +51,7 @@ impl Handle {
                     save_history(context, &history);
                 }
             }
-            sleep(RECONCILE_INTERVAL).await;
+            sleep_about(RECONCILE_INTERVAL).await;
         }
     }
 

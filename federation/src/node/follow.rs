@@ -15,6 +15,7 @@ use isthmus_model::registry::takeover::{FORKS_MAX, Takeover, TakeoverRejection};
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::backoff::Backoff;
 use isthmus_model::value::digest::Digest;
+use isthmus_runtime::grid::sleep_about;
 use isthmus_wire::peer::peering_client::PeeringClient;
 use isthmus_wire::peer::{Choice, RejoinRequest, ReplicaState};
 use tokio::time::{sleep, timeout};
@@ -85,7 +86,7 @@ pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
 pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
     let mut pause = RETRY_BACKOFF.min;
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep_about(CHECK_INTERVAL).await;
         if supervisor.running_instance().is_some_and(|instance| instance.lineage().has_competing_registry()) {
             follow_or_report_conflict(&supervisor).await;
             sleep(pause).await;

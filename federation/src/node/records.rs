@@ -7,6 +7,7 @@ use std::time::Duration;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::departure::DENIED_BY_ITSELF_MAX;
+use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -113,7 +114,7 @@ pub(super) async fn deny_retired_keys(context: Arc<NodeContext>, proposer: Propo
         {
             tracing::warn!(%error, "denying the key of a removed gateway failed; retrying");
         }
-        sleep(CHECK_INTERVAL).await;
+        sleep_about(CHECK_INTERVAL).await;
     }
 }
 

@@ -19,6 +19,7 @@ use isthmus_identity::CLOCK_SKEW;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_runtime::grid::sleep_about;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -264,7 +265,7 @@ pub(crate) async fn monitor_clock(raft: Raft, clocks: Clocks, shutdown: Cancella
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+            () = sleep_about(LOOK_INTERVAL) => {}
         }
     }
 }

@@ -24,6 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
+use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::Timing;
 use openraft::AsyncRuntime;
 use rand::Rng;
@@ -96,7 +97,7 @@ impl Election {
                         let _ = tokio::time::timeout(LEARNER_TICK_INTERVAL, promoted).await;
                     }
                 }
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                sleep_about(LOOK_INTERVAL).await;
             }
         };
         shutdown.run_until_cancelled(async { tokio::join!(every_round, self.send_heartbeats()) }).await;

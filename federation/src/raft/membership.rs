@@ -13,6 +13,7 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::Trust;
+use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::Voting;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
@@ -405,7 +406,7 @@ pub(crate) async fn reconcile_membership(
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+            () = sleep_about(LOOK_INTERVAL) => {}
             changed = registry.changed() => if changed.is_err() { return },
         }
     }

@@ -12,6 +12,7 @@ use isthmus_model::health::ReplicaFreshness;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_runtime::grid::sleep_about;
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -171,7 +172,7 @@ pub(crate) async fn publish_status(
         });
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = sleep_about(INTERVAL) => {}
         }
     }
 }

@@ -9,9 +9,10 @@ use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_supported_by_all};
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NodeId;
+use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::PathTable;
 use super::connect::resolve;
@@ -76,6 +77,6 @@ pub(crate) async fn publish_addresses(
             }
             state.0.addresses.send_replace(Some(addresses));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep_about(POLL_INTERVAL).await;
     }
 }

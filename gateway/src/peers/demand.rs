@@ -7,8 +7,9 @@ use isthmus_federation::timers::{DEMAND_TTL, FAST_HEARTBEAT};
 use isthmus_model::decision::watches::{WatchDemand, failover_clusters};
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::View;
+use isthmus_runtime::grid::sleep_about;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::live::Live;
 use crate::paths::PathTable;
@@ -46,6 +47,6 @@ pub(crate) async fn publish_demand(live: Live, quotas: Quotas, view: watch::Rece
             clusters: clusters.iter().chain(dropped.keys()).cloned().collect(),
             uses_limits: quotas.has_demand_within(DEMAND_TTL),
         });
-        sleep(FAST_HEARTBEAT).await;
+        sleep_about(FAST_HEARTBEAT).await;
     }
 }
