@@ -19,7 +19,7 @@ pub(crate) const BODY: &str = "All that is asked for here is answered with this 
 /// The path of a call: the backend answers it from a file of that name.
 pub(crate) const CALL: &str = "/greet.Greeter/Greet";
 
-/// nginx: small answers over HTTP for the applications with and without a sidecar, files over TLS.
+/// nginx: small answers and files over HTTP for the applications with and without a sidecar, files over TLS.
 ///
 /// # Errors
 /// When it is not installed or does not start.
@@ -32,6 +32,13 @@ pub(crate) async fn nginx(stage: &Stage, programs: &Programs) -> io::Result<Proc
     let template = include_str!("config/backend-nginx.conf");
     let addresses = [http[0], http[1], tls];
     start_nginx(stage, programs.nginx.needed()?, "backend", template, &values, &addresses).await
+}
+
+/// Writes a file of `len` bytes for [`nginx`], and returns its path in an HTTP request.
+pub(crate) fn answer_of(stage: &Stage, len: u32) -> io::Result<String> {
+    let file = format!("files/{len}");
+    fs::write(stage.directory().join(&file), "x".repeat(len as usize))?;
+    Ok(format!("/{file}"))
 }
 
 /// Starts an nginx whose configuration is `template`, and waits until it listens.

@@ -1,4 +1,4 @@
-//! Isthmus under test: a cluster of one gateway, and sidecars.
+//! Isthmus under test: clusters of one gateway, and sidecars.
 
 use std::fs;
 use std::io;
@@ -20,8 +20,10 @@ const SIDECAR: &str = "SIDECAR";
 pub(crate) const OURS: &str = "Isthmus";
 /// The federation's domain.
 const DOMAIN: &str = "acme.mesh";
-/// The only cluster.
+/// The cluster that founds the federation.
 const CLUSTER: &str = "bench";
+/// The cluster that joins it, in a region of its own.
+const OTHER_CLUSTER: &str = "other";
 /// The gateway's ports, and a sidecar's.
 const CONTROL: u16 = 15_012;
 const READINESS: u16 = 15_021;
@@ -59,6 +61,8 @@ pub(crate) fn tls_sni() -> String {
 pub(crate) enum Mode<'a> {
     /// With so many worker threads.
     Threads(u8),
+    /// With the program's default: a gateway has one for each core.
+    DefaultThreads,
     /// With one, under this Valgrind.
     Counted(&'a Path),
 }
@@ -67,16 +71,17 @@ impl Mode<'_> {
     /// One worker thread, like the other proxies.
     pub(crate) const USUAL: Self = Self::Threads(1);
 
-    fn threads(self) -> String {
+    fn threads(self) -> Option<String> {
         match self {
-            Self::Threads(threads) => threads.to_string(),
-            Self::Counted(_) => "1".to_owned(),
+            Self::Threads(threads) => Some(threads.to_string()),
+            Self::DefaultThreads => None,
+            Self::Counted(_) => Some("1".to_owned()),
         }
     }
 
     fn spawn(self, name: &str, program: &Path, directory: &Path) -> Spawn {
         match self {
-            Self::Threads(_) => Spawn::new(name, program),
+            Self::Threads(_) | Self::DefaultThreads => Spawn::new(name, program),
             Self::Counted(valgrind) => callgrind::spawn(valgrind, name, program, directory),
         }
     }
@@ -109,20 +114,50 @@ impl Cluster {
         extra: &str,
         mode: Mode<'_>,
     ) -> io::Result<Self> {
+        let settings = format!("cluster: {CLUSTER}\nlocality: bench-1/a\nfound: true\n{extra}");
+        Self::launch(stage, host, manifests, &settings, &[], mode).await
+    }
+
+    /// Starts the gateway of a second cluster, which joins this one's federation.
+    ///
+    /// # Errors
+    /// When it does not get ready.
+    pub(crate) async fn invite(
+        &self,
+        stage: &Stage,
+        host: u8,
+        manifests: &[(String, String)],
+        mode: Mode<'_>,
+    ) -> io::Result<Self> {
+        let token = self.token("--cluster", OTHER_CLUSTER).await?;
+        let settings = format!("cluster: {OTHER_CLUSTER}\nlocality: bench-2/a\n");
+        Self::launch(stage, host, manifests, &settings, &["--join", &token], mode).await
+    }
+
+    /// Starts a gateway with further `settings` in its configuration, and further `args`.
+    async fn launch(
+        stage: &Stage,
+        host: u8,
+        manifests: &[(String, String)],
+        settings: &str,
+        args: &[&str],
+        mode: Mode<'_>,
+    ) -> io::Result<Self> {
         let ip = stage.ip(host);
         let directory = stage.directory().join(format!("gateway-{host}"));
         fs::create_dir_all(directory.join("manifests"))?;
         for (name, manifest) in manifests {
             fs::write(directory.join("manifests").join(name), manifest)?;
         }
-        let config = format!(
-            "federation: {DOMAIN}\ncluster: {CLUSTER}\nlocality: bench-1/a\ndata_dir: data\nmanifests: manifests\n\
-             address: {ip}\nfound: true\n{extra}"
-        );
+        let config = format!("federation: {DOMAIN}\ndata_dir: data\nmanifests: manifests\naddress: {ip}\n{settings}");
         fs::write(directory.join("gateway.yaml"), config)?;
-        let spawn =
+
+        let mut spawn =
             mode.spawn("gateway", Path::new(binary()), &directory).args(["gateway", "--config", "gateway.yaml"]);
-        let gateway = spawn.env("TOKIO_WORKER_THREADS", mode.threads()).start(&directory)?;
+        if let Some(threads) = mode.threads() {
+            spawn = spawn.env("TOKIO_WORKER_THREADS", threads);
+        }
+        let gateway = spawn.args(args).start(&directory)?;
         ready(&gateway, ip, READINESS).await?;
         Ok(Self { gateway, ip, directory })
     }
@@ -147,7 +182,7 @@ impl Cluster {
         mode: Mode<'_>,
     ) -> io::Result<Process> {
         let ip = stage.ip(host);
-        let token = self.token(workload).await?;
+        let token = self.token("--workload", &format!("shop/{workload}")).await?;
         let config = format!(
             "token: {token}\ngateways: [\"{}:{CONTROL}\"]\nworkload_address: {ip}\nmetrics: \"{ip}:{STATUS}\"\n",
             self.ip
@@ -161,7 +196,8 @@ impl Cluster {
             println!("  isthmus-proxy is not beside isthmus, so that sidecars are `isthmus proxy`");
             mode.spawn(workload, Path::new(binary()), &self.directory).args(["proxy"])
         };
-        let sidecar = spawn.args(["--config", &file, "--threads", &mode.threads()]).start(&self.directory)?;
+        let threads = mode.threads().map(|threads| format!("--threads={threads}"));
+        let sidecar = spawn.args(["--config", &file]).args(threads).start(&self.directory)?;
         ready(&sidecar, ip, STATUS).await?;
         Ok(sidecar)
     }
@@ -192,9 +228,10 @@ impl Cluster {
         }
     }
 
-    async fn token(&self, workload: &str) -> io::Result<String> {
+    /// Creates a token for the workload or cluster `name`; `option` says which.
+    async fn token(&self, option: &str, name: &str) -> io::Result<String> {
         let admin = format!("unix:{}", self.directory.join("data/admin.sock").display());
-        let words = ["-o", "json", "token", "create", "--workload", &format!("shop/{workload}"), "--ttl", "1h"];
+        let words = ["-o", "json", "token", "create", option, name, "--ttl", "1h"];
         let output = Command::new(binary()).env("ISTHMUS_ADMIN", admin).args(words).output().await?;
         let token: Value = serde_json::from_slice(&output.stdout)
             .map_err(|_| io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()))?;
@@ -230,8 +267,23 @@ impl Service<'_> {
         (format!("{}.yaml", self.name), self.manifest())
     }
 
+    /// As [`file`](Self::file), but the instance has the service account of another service, whose instance it is too.
+    pub(crate) fn file_as(&self, account: &str) -> (String, String) {
+        (format!("{}.yaml", self.name), self.manifest_with(account, ""))
+    }
+
+    /// As [`file`](Self::file), but the instance is not ready.
+    pub(crate) fn unready_file(&self) -> (String, String) {
+        (format!("{}.yaml", self.name), self.manifest_with(self.name, ", conditions: {ready: false}"))
+    }
+
     /// Service, endpoints and export.
     pub(crate) fn manifest(&self) -> String {
+        self.manifest_with(self.name, "")
+    }
+
+    /// The same with this service account, and further fields of the endpoint.
+    fn manifest_with(&self, account: &str, fields: &str) -> String {
         let Self { name, address, .. } = self;
         let ports: Vec<String> =
             self.ports.iter().map(|(name, port)| format!("{{name: {name}, port: {port}}}")).collect();
@@ -242,8 +294,8 @@ impl Service<'_> {
             "---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: shop}}\nspec: {{ports: [{ports}]}}\n\
              ---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata:\n  name: {name}-1\n  namespace: shop\n  \
              labels: {{kubernetes.io/service-name: {name}}}\n  \
-             annotations: {{{sidecar}isthmus.dev/service-account: {name}}}\n\
-             addressType: IPv4\nports: [{ports}]\nendpoints: [{{addresses: [\"{address}\"]}}]\n\
+             annotations: {{{sidecar}isthmus.dev/service-account: {account}}}\n\
+             addressType: IPv4\nports: [{ports}]\nendpoints: [{{addresses: [\"{address}\"]{fields}}}]\n\
              ---\napiVersion: multicluster.x-k8s.io/v1beta1\nkind: ServiceExport\n\
              metadata: {{name: {name}, namespace: shop}}\n"
         )

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_tests::harness::Process;
@@ -18,18 +19,18 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 const LAST_WORDS: usize = 1_500;
 
 /// The processes that carry what clients send to one address.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub(crate) name: String,
     /// The address that clients connect to.
     pub(crate) at: SocketAddr,
-    /// The processes whose processor time is measured.
-    pub(crate) processes: Vec<Process>,
+    /// The processes whose processor time is measured. Peers may share one, because they never have load at once.
+    pub(crate) processes: Vec<Arc<Process>>,
 }
 
 impl Peer {
     pub(crate) fn new(name: impl Into<String>, at: SocketAddr, processes: Vec<Process>) -> Self {
-        Self { name: name.into(), at, processes }
+        Self { name: name.into(), at, processes: processes.into_iter().map(Arc::new).collect() }
     }
 
     /// The processor time that its processes have used.
@@ -48,12 +49,13 @@ impl Peer {
     }
 
     fn pids(&self) -> impl Iterator<Item = u32> {
-        self.processes.iter().filter_map(Process::pid)
+        self.processes.iter().filter_map(|process| process.pid())
     }
 
     /// Adds the peer's name and its processes' last output to `error`.
     pub(crate) fn blamed(&self, error: &io::Error) -> io::Error {
-        let words: Vec<String> = self.processes.iter().map(log_tail).filter(|words| !words.is_empty()).collect();
+        let tails = self.processes.iter().map(|process| log_tail(process));
+        let words: Vec<String> = tails.filter(|words| !words.is_empty()).collect();
         io::Error::other(format!("{}: {error}\n{}", self.name, words.join("\n")))
     }
 }

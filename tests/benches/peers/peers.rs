@@ -4,7 +4,8 @@
 //! relative name is resolved in the repository). Programs that are not installed are reported and skipped.
 //!
 //! The compared figure is the proxies' processor time per unit of work, which does not depend on the speed of the load
-//! generator or the backend. Every proxy has one worker thread and no access log.
+//! generator or the backend. Every proxy has one worker thread and no access log, but the gateways of `crossing` have
+//! their default number of threads.
 
 mod backends;
 mod callgrind;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use isthmus_tests::harness::{Process, Spawn};
@@ -12,7 +13,7 @@ use super::installed::Programs;
 use super::isthmus::tls_sni;
 use super::peer::{Peer, listening};
 use super::stage::{ECHO, FLOOD, GRPC, HTTP, PEER, Stage, TLS, hosts};
-use super::trust::{envoy_client, envoy_server};
+use super::trust::{ENVOY_SNI, envoy_client, envoy_server};
 
 /// The label of Envoy's rows.
 pub(crate) const ENVOY: &str = "Envoy";
@@ -92,6 +93,31 @@ pub(crate) enum Speaks {
 /// Two Envoys with HTTP/2 over mutual TLS between them.
 pub(crate) async fn envoy_pair(stage: &Stage, programs: &Programs, speaks: Speaks) -> io::Result<Option<Peer>> {
     let Some(program) = programs.envoy.found() else { return Ok(None) };
+    let server = envoy_second_half(stage, program, speaks).await?;
+    let client = envoy_first_half(stage, program, hosts::ENVOY_SERVER).await?;
+    Ok(Some(Peer::new(ENVOY, stage.at(hosts::ENVOY, PEER), vec![client, server])))
+}
+
+/// A pair of Envoys, and a third between them that passes TLS on by its server name.
+pub(crate) async fn envoy_crossing(stage: &Stage, programs: &Programs) -> io::Result<Option<Peer>> {
+    let Some(program) = programs.envoy.found() else { return Ok(None) };
+    let server = envoy_second_half(stage, program, Speaks::Http1).await?;
+    let backend = stage.at(hosts::ENVOY_SERVER, PEER);
+    let gateway = envoy_sni(stage, program, hosts::ENVOY_GATEWAY, ENVOY_SNI, backend).await?;
+    let client = envoy_first_half(stage, program, hosts::ENVOY_GATEWAY).await?;
+    Ok(Some(Peer::new(ENVOY, stage.at(hosts::ENVOY, PEER), vec![client, gateway, server])))
+}
+
+/// Starts the client's Envoy, which calls the host `next`.
+async fn envoy_first_half(stage: &Stage, program: &Path, next: u8) -> io::Result<Process> {
+    let values = between(stage, next);
+    let client = envoy(stage, program, hosts::ENVOY, 1, include_str!("config/envoy-client.yaml"), &values).await?;
+    listening(&client, stage.at(hosts::ENVOY, PEER)).await?;
+    Ok(client)
+}
+
+/// Starts the application's Envoy.
+async fn envoy_second_half(stage: &Stage, program: &Path, speaks: Speaks) -> io::Result<Process> {
     let (protocol, port) = match speaks {
         Speaks::Http1 => ("{http_protocol_options: {}}", HTTP),
         Speaks::Http2 => ("{http2_protocol_options: {}}", GRPC),
@@ -105,11 +131,19 @@ pub(crate) async fn envoy_pair(stage: &Stage, programs: &Programs, speaks: Speak
     let server =
         envoy(stage, program, hosts::ENVOY_SERVER, 1, include_str!("config/envoy-server.yaml"), &values).await?;
     listening(&server, stage.at(hosts::ENVOY_SERVER, PEER)).await?;
-    let values = between(stage);
-    let client = envoy(stage, program, hosts::ENVOY, 1, include_str!("config/envoy-client.yaml"), &values).await?;
-    let at = stage.at(hosts::ENVOY, PEER);
-    listening(&client, at).await?;
-    Ok(Some(Peer::new(ENVOY, at, vec![client, server])))
+    Ok(server)
+}
+
+/// Starts an Envoy that passes TLS with the server name `sni` on to `backend`.
+async fn envoy_sni(stage: &Stage, program: &Path, host: u8, sni: &str, backend: SocketAddr) -> io::Result<Process> {
+    let values = [
+        ("SNI", sni.to_owned()),
+        ("BACKEND_IP", backend.ip().to_string()),
+        ("BACKEND_PORT", backend.port().to_string()),
+    ];
+    let process = envoy(stage, program, host, 1, include_str!("config/envoy-sni.yaml"), &values).await?;
+    listening(&process, stage.at(host, PEER)).await?;
+    Ok(process)
 }
 
 /// Two Envoys that carry TCP as CONNECT over HTTP/2 and mutual TLS.
@@ -122,20 +156,16 @@ pub(crate) async fn envoy_tunnel(stage: &Stage, programs: &Programs) -> io::Resu
     let server = envoy(stage, program, hosts::ENVOY_SERVER, 1, template, &values).await?;
     listening(&server, stage.at(hosts::ENVOY_SERVER, PEER)).await?;
     let template = include_str!("config/envoy-tcp-client.yaml");
-    let values = [&between(stage)[..], &ports].concat();
+    let values = [&between(stage, hosts::ENVOY_SERVER)[..], &ports].concat();
     let client = envoy(stage, program, hosts::ENVOY, 1, template, &values).await?;
     let at = stage.at(hosts::ENVOY, ECHO);
     listening(&client, at).await?;
     Ok(Some(Peer::new(ENVOY, at, vec![client, server])))
 }
 
-/// Returns the template values that point the first half of a pair at the second.
-fn between(stage: &Stage) -> [(&'static str, String); 3] {
-    [
-        ("CLIENT_TLS", envoy_client()),
-        ("SERVER_IP", stage.ip(hosts::ENVOY_SERVER).to_string()),
-        ("SERVER_PORT", PEER.to_string()),
-    ]
+/// Returns the template values that point the first half of a pair at the host `next`.
+fn between(stage: &Stage, next: u8) -> [(&'static str, String); 3] {
+    [("CLIENT_TLS", envoy_client()), ("SERVER_IP", stage.ip(next).to_string()), ("SERVER_PORT", PEER.to_string())]
 }
 
 /// HAProxy, HTTP in and out.
@@ -144,6 +174,30 @@ pub(crate) async fn haproxy_hop(stage: &Stage, programs: &Programs) -> io::Resul
     let values = [("BACKEND", stage.at(hosts::PLAIN, HTTP).to_string())];
     let template = include_str!("config/haproxy-hop.cfg");
     haproxy(stage, program, HAPROXY, hosts::HAPROXY, template, &values).await.map(Some)
+}
+
+/// Two HAProxys with HTTP/2 over mutual TLS between them, and a third that passes it on by its server name.
+pub(crate) async fn haproxy_crossing(stage: &Stage, programs: &Programs) -> io::Result<Option<Peer>> {
+    let Some(program) = programs.haproxy.found() else { return Ok(None) };
+    // HAProxy finds the key of a certificate by this name.
+    for half in ["client", "server"] {
+        fs::copy(stage.directory().join(format!("{half}.key")), stage.directory().join(format!("{half}.pem.key")))?;
+    }
+
+    let chain = [
+        (hosts::HAPROXY_SERVER, include_str!("config/haproxy-server.cfg")),
+        (hosts::HAPROXY_GATEWAY, include_str!("config/haproxy-sni.cfg")),
+        (hosts::HAPROXY, include_str!("config/haproxy-client.cfg")),
+    ];
+    let mut next = stage.at(hosts::SERVER, HTTP);
+    let mut processes = Vec::new();
+    for (host, template) in chain {
+        let values = [("BACKEND", next.to_string()), ("SNI", tls_sni()), ("SPLICE", "option splice-auto".to_owned())];
+        let started = haproxy(stage, program, HAPROXY, host, template, &values).await?;
+        next = started.at;
+        processes.extend(started.processes);
+    }
+    Ok(Some(Peer { name: HAPROXY.to_owned(), at: next, processes }))
 }
 
 async fn haproxy(
@@ -219,15 +273,8 @@ pub(crate) async fn sni(stage: &Stage, programs: &Programs) -> io::Result<Vec<Pe
         peers.push(Peer::new(NGINX, at, vec![process]));
     }
     if let Some(program) = programs.envoy.found() {
-        let values = [
-            ("SNI", tls_sni()),
-            ("BACKEND_IP", backend.ip().to_string()),
-            ("BACKEND_PORT", backend.port().to_string()),
-        ];
-        let process = envoy(stage, program, hosts::ENVOY, 1, include_str!("config/envoy-sni.yaml"), &values).await?;
-        let at = stage.at(hosts::ENVOY, PEER);
-        listening(&process, at).await?;
-        peers.push(Peer::new(ENVOY, at, vec![process]));
+        let process = envoy_sni(stage, program, hosts::ENVOY, &tls_sni(), backend).await?;
+        peers.push(Peer::new(ENVOY, stage.at(hosts::ENVOY, PEER), vec![process]));
     }
     Ok(peers)
 }

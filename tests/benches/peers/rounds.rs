@@ -49,6 +49,18 @@ pub(crate) async fn take_turns(
     peers: &[Peer],
     load: impl AsyncFn(&Peer, Duration) -> io::Result<Done>,
 ) -> io::Result<Vec<Seen>> {
+    take_turns_of(ROUND, peers, load).await
+}
+
+/// As [`take_turns`], with turns of another length.
+///
+/// # Errors
+/// When a load generator says that something failed.
+pub(crate) async fn take_turns_of(
+    round: Duration,
+    peers: &[Peer],
+    load: impl AsyncFn(&Peer, Duration) -> io::Result<Done>,
+) -> io::Result<Vec<Seen>> {
     for peer in peers {
         load(peer, WARM_UP).await.map_err(|error| peer.blamed(&error))?;
     }
@@ -57,7 +69,7 @@ pub(crate) async fn take_turns(
         for (peer, turns) in peers.iter().zip(&mut turns) {
             sleep(PAUSE).await;
             let before = peer.used()?;
-            let done = load(peer, ROUND).await.map_err(|error| peer.blamed(&error))?;
+            let done = load(peer, round).await.map_err(|error| peer.blamed(&error))?;
             let used = peer.used()?.since(&before);
             if done.units <= 0.0 {
                 return Err(peer.blamed(&io::Error::other("nothing came through")));

@@ -22,7 +22,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub(crate) mod hosts {
     /// Our gateway.
     pub(crate) const GATEWAY: u8 = 1;
-    /// Another one, with another catalog.
+    /// Another one, with another catalog or of another cluster.
     pub(crate) const OTHER_GATEWAY: u8 = 2;
     /// One whose catalog changes.
     pub(crate) const CHANGING_GATEWAY: u8 = 3;
@@ -34,6 +34,8 @@ pub(crate) mod hosts {
     pub(crate) const PLAIN: u8 = 12;
     /// The sidecar of a caller that runs a plug-in.
     pub(crate) const PLUGIN_CLIENT: u8 = 13;
+    /// An instance that is not ready. Nothing listens there.
+    pub(crate) const UNREADY: u8 = 14;
     /// The client-facing addresses of the other proxies.
     pub(crate) const ENVOY: u8 = 20;
     /// The second half of a pair.
@@ -45,6 +47,11 @@ pub(crate) mod hosts {
     pub(crate) const KNOT: u8 = 25;
     /// The one that runs a plug-in.
     pub(crate) const PLUGIN_ENVOY: u8 = 26;
+    /// The one between the halves of a pair, which passes TLS on.
+    pub(crate) const ENVOY_GATEWAY: u8 = 27;
+    /// The second half of a pair of HAProxys, and the one between the halves.
+    pub(crate) const HAPROXY_SERVER: u8 = 28;
+    pub(crate) const HAPROXY_GATEWAY: u8 = 29;
     /// Gateways, sidecars and Envoys with several threads, whose number is added.
     pub(crate) const THREADED: [u8; 3] = [30, 40, 50];
 }

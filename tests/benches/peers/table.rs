@@ -42,7 +42,10 @@ impl Table {
         let row = |row: &Seen| {
             let ratio = Quantity::Times(first.as_secs_f64() / row.each.as_secs_f64());
             let rate = if row.rate < 100.0 { format!("{:.2}", row.rate) } else { format!("{:.0}", row.rate) };
-            [row.name.clone(), time(Some(row.each)), ratio.to_string(), rate, time(row.p50), time(row.p99)]
+            // A direct call passes no proxy, and so has no processor time.
+            let each = Some(row.each).filter(|each| !each.is_zero());
+            let ratio = each.map(|_| ratio.to_string()).unwrap_or_default();
+            [row.name.clone(), time(each), ratio, rate, time(row.p50), time(row.p99)]
         };
         std::iter::once(head).chain(self.rows.iter().map(row)).collect()
     }

@@ -18,6 +18,8 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 /// The identities of a pair's halves.
 const CLIENT: &str = "spiffe://peers/client";
 const SERVER: &str = "spiffe://peers/server";
+/// The server name that the first half of a pair of Envoys sends.
+pub(crate) const ENVOY_SNI: &str = "server";
 
 /// An authority, whose certificate is in `ca.pem`, and those of both halves in `client.pem` and `server.pem`, with
 /// their keys.
@@ -76,7 +78,7 @@ pub(crate) fn envoy_client() -> String {
     format!(
         "{{name: tls, typed_config: {{\"@type\": \
          type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext, \
-         sni: server, common_tls_context: {}}}}}",
+         sni: {ENVOY_SNI}, common_tls_context: {}}}}}",
         envoy_context("client", SERVER)
     )
 }

@@ -1,6 +1,7 @@
 //! The benchmarks and their targets.
 
 mod catalog;
+mod crossing;
 mod dns;
 mod grpc;
 mod hop;
@@ -23,6 +24,8 @@ use super::table::Tables;
 /// A benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
+    /// Requests to another cluster.
+    Crossing,
     /// Requests through two sidecars.
     Pair,
     /// Requests through one.
@@ -50,7 +53,8 @@ pub(crate) enum Work {
 }
 
 impl Work {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
+        Self::Crossing,
         Self::Pair,
         Self::Hop,
         Self::Grpc,
@@ -67,6 +71,7 @@ impl Work {
 
     fn name(self) -> &'static str {
         match self {
+            Self::Crossing => "crossing",
             Self::Pair => "pair",
             Self::Hop => "hop",
             Self::Grpc => "grpc",
@@ -99,6 +104,7 @@ impl Work {
                 vec![&programs.nginx, &programs.wrk]
             }
             Self::Rules | Self::Observe => vec![&programs.nginx, &programs.valgrind],
+            Self::Crossing => vec![&programs.nginx, &programs.h2load],
             Self::Grpc => vec![&programs.nghttpd, &programs.h2load],
             Self::Sni | Self::Memory | Self::Threads => vec![&programs.nginx],
             Self::Dns => vec![&programs.dnsperf],
@@ -119,6 +125,7 @@ impl Work {
     /// When something does not start, or the load has errors.
     pub(crate) async fn measure(self, programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
         match self {
+            Self::Crossing => crossing::measure(programs, tables, report).await,
             Self::Pair => pair::measure(programs, tables, report).await,
             Self::Hop => hop::measure(programs, tables, report).await,
             Self::Grpc => grpc::measure(programs, tables, report).await,

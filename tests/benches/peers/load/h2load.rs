@@ -1,4 +1,5 @@
-//! HTTP/2 by h2load, as gRPC clients send: a small POST with trailers allowed, one at a time on each connection.
+//! Loads by h2load, one request at a time on each connection: small POSTs over HTTP/2, as gRPC clients send them, and
+//! GETs over HTTP/1.1, which it can send at a fixed rate.
 
 use std::fs;
 use std::io;
@@ -19,6 +20,37 @@ const LOG: &str = "h2load.log";
 /// The message's file.
 const DATA: &str = "message";
 
+/// A load of GETs over HTTP/1.1.
+#[derive(Clone, Copy)]
+pub(crate) struct Gets {
+    pub(crate) connections: usize,
+    /// Requests a second on each connection; `None` sends the next as soon as one is answered. The connections' timers
+    /// start together, so their requests come in bursts.
+    pub(crate) rate: Option<u32>,
+    /// The length of each answer's body, in bytes.
+    pub(crate) answer_len: u32,
+}
+
+impl Gets {
+    /// Sends them for `path` at `host`, with further header `fields`.
+    ///
+    /// # Errors
+    /// When a request failed, or its answer was too short.
+    pub(crate) async fn run(
+        self,
+        h2load: &Path,
+        directory: &Path,
+        peer: &Peer,
+        (host, path, fields): (&str, &str, &[String]),
+        duration: Duration,
+    ) -> io::Result<Done> {
+        let mut command = command(h2load, peer, (host, path), self.connections, duration);
+        command.arg("--h1").args(fields.iter().flat_map(|field| ["-H", field]));
+        command.args(self.rate.map(|rate| format!("--rps={rate}")));
+        finish(command, directory, |summary| count_bodies(summary, self.answer_len)).await
+    }
+}
+
 /// POSTs of a message to `path` at `host`.
 ///
 /// # Errors
@@ -27,31 +59,13 @@ pub(crate) async fn run(
     h2load: &Path,
     directory: &Path,
     peer: &Peer,
-    (host, path): (&str, &str),
+    call: (&str, &str),
     duration: Duration,
 ) -> io::Result<Done> {
-    let log = directory.join(LOG);
-    // h2load appends to an existing log.
-    match fs::remove_file(&log) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
     fs::write(directory.join(DATA), MESSAGE)?;
-    let clients = format!("-c{CLIENTS}");
-    let seconds = format!("-D{}", duration.as_secs());
-    let authority = format!(":authority: {host}");
-    let url = format!("http://{}{path}", peer.at);
-    let log_file = format!("--log-file={LOG}");
-    let mut command = Command::new(h2load);
-    command.args(["-t1", "-m1", &clients, &seconds, &log_file, "-d", DATA, "-H", &authority]);
-    command.args(["-H", "content-type: application/grpc", "-H", "te: trailers", &url]);
-    let output = command.current_dir(directory).kill_on_drop(true).output().await?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let seen = read(&text).filter(|_| output.status.success());
-    let (units, took) =
-        seen.ok_or_else(|| io::Error::other(format!("h2load: {text}{}", String::from_utf8_lossy(&output.stderr))))?;
-    let samples = samples(&fs::read_to_string(log)?);
-    Ok(Done { units, took, p50: Some(samples.percentile(50)), p99: Some(samples.percentile(99)) })
+    let mut command = command(h2load, peer, call, CLIENTS, duration);
+    command.args(["-d", DATA, "-H", "content-type: application/grpc", "-H", "te: trailers"]);
+    finish(command, directory, count_successes).await
 }
 
 /// Whether a call is answered.
@@ -62,20 +76,74 @@ pub(crate) async fn probe(h2load: &Path, directory: &Path, peer: &Peer, call: (&
     run(h2load, directory, peer, call, Duration::from_secs(1)).await.map(drop)
 }
 
-/// Parses the number of requests and the duration; `None` if any request failed.
-fn read(text: &str) -> Option<(f64, Duration)> {
-    let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
-    let took = time(line("finished in ")?.split(',').next()?)?;
-    let requests = line("requests: ")?;
-    let count = |of: &str, what: &str| {
-        let number = of.split(", ").find_map(|part| part.trim().strip_suffix(what))?;
-        number.trim().parse::<u64>().ok()
-    };
+/// Returns a command with the options that all loads have.
+fn command(h2load: &Path, peer: &Peer, (host, path): (&str, &str), connections: usize, duration: Duration) -> Command {
+    let clients = format!("-c{connections}");
+    let seconds = format!("-D{}", duration.as_secs());
+    let log_file = format!("--log-file={LOG}");
+    let authority = format!(":authority: {host}");
+    let url = format!("http://{}{path}", peer.at);
+
+    let mut command = Command::new(h2load);
+    command.args(["-t1", "-m1", &clients, &seconds, &log_file, "-H", &authority, &url]);
+    command
+}
+
+/// Runs `command` to its end. `count_units` reads the work that was done from its summary, or `None` if any failed.
+async fn finish(mut command: Command, directory: &Path, count_units: impl Fn(&str) -> Option<f64>) -> io::Result<Done> {
+    let log = directory.join(LOG);
+    // h2load appends to an existing log.
+    match fs::remove_file(&log) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+
+    let output = command.current_dir(directory).kill_on_drop(true).output().await?;
+    let summary = String::from_utf8_lossy(&output.stdout);
+    let seen = count_units(&summary).zip(took(&summary)).filter(|_| output.status.success());
+    let failure = || io::Error::other(format!("h2load: {summary}{}", String::from_utf8_lossy(&output.stderr)));
+    let (units, took) = seen.ok_or_else(failure)?;
+
+    let samples = samples(&fs::read_to_string(log)?);
+    Ok(Done { units, took, p50: Some(samples.percentile(50)), p99: Some(samples.percentile(99)) })
+}
+
+/// Returns the rest of the line that begins with `start`.
+fn line<'a>(summary: &'a str, start: &str) -> Option<&'a str> {
+    summary.lines().find_map(|line| line.strip_prefix(start))
+}
+
+/// Reads one number from a line such as `9 done, 0 failed`.
+fn count(line: &str, what: &str) -> Option<u32> {
+    line.split(", ").find_map(|part| part.trim().strip_suffix(what))?.trim().parse().ok()
+}
+
+fn took(summary: &str) -> Option<Duration> {
+    time(line(summary, "finished in ")?.split(',').next()?)
+}
+
+/// Returns the number of requests, if all were answered with 2xx.
+fn count_successes(summary: &str) -> Option<f64> {
+    let requests = line(summary, "requests: ")?;
     let failed = ["failed", "errored", "timeout"].map(|kind| count(requests, kind));
     let done = count(requests, "done")?;
-    let good = count(line("status codes: ")?, "2xx")?;
-    let units = u32::try_from(good).ok()?;
-    (failed == [Some(0); 3] && done == good).then_some((f64::from(units), took))
+    let good = count(line(summary, "status codes: ")?, "2xx")?;
+    (failed == [Some(0); 3] && done == good).then_some(f64::from(good))
+}
+
+/// Returns the number of bodies of `len` bytes that arrived, if each finished request had one. Successes cannot be
+/// counted, because h2load takes a status line without a reason phrase, such as HAProxy's, for a failure.
+fn count_bodies(summary: &str, len: u32) -> Option<f64> {
+    let requests = line(summary, "requests: ")?;
+    let statuses = line(summary, "status codes: ")?;
+    let broken = ["errored", "timeout"].map(|kind| count(requests, kind));
+    let refused = ["3xx", "4xx", "5xx"].map(|kind| count(statuses, kind));
+
+    // The line ends with `2.86MB (3000000) data`.
+    let (_, bytes) = line(summary, "traffic: ")?.strip_suffix(") data")?.rsplit_once('(')?;
+    let bodies = bytes.parse::<f64>().ok()? / f64::from(len);
+    let are_whole = f64::from(count(requests, "done")?) <= bodies;
+    (broken == [Some(0); 2] && refused == [Some(0); 3] && are_whole).then_some(bodies)
 }
 
 /// The third column: how long a request took, in microseconds.
