@@ -83,6 +83,13 @@ impl Programs {
             valgrind: Program::new("valgrind", on_path("valgrind"), "--version", VALGRIND_HINT),
         }
     }
+
+    /// Treats the programs that only serve for comparison as not installed. nginx stays, because it is the backend too.
+    pub(crate) fn skip_compared(&mut self) {
+        for program in [&mut self.envoy, &mut self.haproxy, &mut self.knot] {
+            program.path = None;
+        }
+    }
 }
 
 impl fmt::Display for Programs {

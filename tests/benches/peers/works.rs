@@ -119,11 +119,17 @@ impl Work {
         (!missing.is_empty()).then(|| format!("{} is left out without {}", self.name(), missing.join(" and ")))
     }
 
-    /// Starts what it needs, measures it, and ends it.
+    /// Starts what it needs, measures it, and ends it. `is_brief` skips the largest catalog.
     ///
     /// # Errors
     /// When something does not start, or the load has errors.
-    pub(crate) async fn measure(self, programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
+    pub(crate) async fn measure(
+        self,
+        programs: &Programs,
+        is_brief: bool,
+        tables: &mut Tables,
+        report: &mut Report,
+    ) -> io::Result<()> {
         match self {
             Self::Crossing => crossing::measure(programs, tables, report).await,
             Self::Pair => pair::measure(programs, tables, report).await,
@@ -131,7 +137,7 @@ impl Work {
             Self::Grpc => grpc::measure(programs, tables, report).await,
             Self::Tcp => tcp::measure(programs, tables, report).await,
             Self::Sni => sni::measure(programs, tables, report).await,
-            Self::Dns => dns::measure(programs, tables, report).await,
+            Self::Dns => dns::measure(programs, is_brief, tables, report).await,
             Self::Memory => memory::measure(programs, report).await,
             Self::Catalog => catalog::measure(programs, tables, report).await,
             Self::Rules => rules::measure(programs, report).await,

@@ -30,7 +30,12 @@ const CHANGE_EVERY: Duration = Duration::from_millis(100);
 /// The range that names resolve to: benchmark addresses (RFC 2544), on which nothing listens.
 const ADDRESSES: &str = "vip_range: 198.18.0.0/15\n";
 
-pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
+pub(crate) async fn measure(
+    programs: &Programs,
+    is_brief: bool,
+    tables: &mut Tables,
+    report: &mut Report,
+) -> io::Result<()> {
     let dnsperf = programs.dnsperf.needed()?;
     let stage = Stage::new()?;
     let mut peers = Vec::new();
@@ -38,6 +43,9 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
     for ((name, services), host) in
         [(FEW, hosts::GATEWAY), (MANY, hosts::OTHER_GATEWAY), (CHANGING, hosts::CHANGING_GATEWAY)]
     {
+        if is_brief && name == MANY.0 {
+            continue;
+        }
         let manifests = catalog(&stage, services, |_| String::new());
         let cluster = Cluster::start_with(&stage, host, &manifests, ADDRESSES, Mode::USUAL).await?;
         cluster.agreed(services).await?;
@@ -56,11 +64,12 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
         error = change(&stage, &manifests) => return Err(error),
     };
     judge_processor(report, "dns: CPU a query for knot's", &rows, &[KNOT], PROCESSOR_MAX);
-    for (row, what) in [
-        (1, "dns: CPU a query with 50,000 names for that with 1,000"),
-        (2, "dns: CPU a query with 10 changes a second for that without"),
+    for (name, what) in [
+        (MANY.0, "dns: CPU a query with 50,000 names for that with 1,000"),
+        (CHANGING.0, "dns: CPU a query with 10 changes a second for that without"),
     ] {
-        judge_processor(report, what, &[rows[row].clone(), rows[0].clone()], &[FEW.0], GROWTH_MAX);
+        let Some(row) = rows.iter().find(|row| row.name == name) else { continue };
+        judge_processor(report, what, &[row.clone(), rows[0].clone()], &[FEW.0], GROWTH_MAX);
     }
     tables.add("dns: addresses of services", "query", rows);
     Ok(())
