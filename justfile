@@ -123,14 +123,13 @@ fuzz TARGET="" SECONDS="60":
     {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus-tests --test fuzz -- {{TARGET}} --nocapture
     {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus-sources --lib -- document::{{TARGET}} --nocapture
 
-# Record the profile with which the sidecar of packages, images and benchmarks is optimized (CONTRIBUTING.md)
+# Record the profiles with which the gateway and the sidecar of packages, images and benchmarks are optimized (CONTRIBUTING.md)
 profile:
-    deploy/packages/sidecar record
+    deploy/packages/programs record
 
 # Packages for Debian and Ubuntu, and a tarball, in target/packages; after `just profile`
 packages:
-    cargo build --locked --profile dist -p isthmus -p isthmus-wasm
-    deploy/packages/sidecar
+    deploy/packages/programs build
     deploy/packages/build
 
 # All files of a release in target/publish, with an image for this registry (CONTRIBUTING.md)
@@ -148,12 +147,11 @@ try-install:
 
 # Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, how full it keeps a long link, what it weighs, what streams and sidecars cost, what trust costs; `just bench ready` runs one
 bench *NAMES:
-    deploy/packages/sidecar
-    cargo bench --profile dist -p isthmus {{prepend('--bench ', NAMES)}}
+    deploy/packages/programs bench {{prepend('--bench ', NAMES)}}
 
 # Mixed load for so many minutes while something always comes or goes: what grows, and what fails that should not (docs/explanation/benchmarks.md)
 soak MINUTES="10":
-    cargo bench --profile dist -p isthmus --bench soak -- {{MINUTES}}
+    deploy/packages/programs bench --bench soak -- {{MINUTES}}
 
 # Three Kubernetes clusters under load while everything is restarted, upgraded, rotated and lost once
 soak-kubernetes IMAGE NEXT_IMAGE MINUTES="120":
@@ -161,5 +159,4 @@ soak-kubernetes IMAGE NEXT_IMAGE MINUTES="120":
 
 # The data plane beside Envoy, HAProxy and nginx, whichever are installed (docs/explanation/benchmarks.md); `just bench-peers pair hop` runs some
 bench-peers *ARGS:
-    deploy/packages/sidecar
-    cargo bench --profile dist -p isthmus --bench peers -- {{ARGS}}
+    deploy/packages/programs bench --bench peers -- {{ARGS}}

@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-24.04
     # Debian 12, so that the programs run with glibc 2.34.
     container: rust:1.95.0-bookworm
-    timeout-minutes: 180
+    timeout-minutes: 240
     defaults:
       run: {shell: bash}
     steps:
@@ -27,8 +27,8 @@ jobs:
       - name: Install the tools
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends crossbuild-essential-arm64 jq mmdebstrap nghttp2-client nghttp2-server \
-            nginx-light python3-venv umoci wrk
+          apt-get install --yes --no-install-recommends crossbuild-essential-arm64 dnsperf jq mmdebstrap nghttp2-client \
+            nghttp2-server nginx-light python3-venv umoci wrk
           rustup target add aarch64-unknown-linux-gnu
           rustup component add llvm-tools
           cargo install --locked just@1.48.1
