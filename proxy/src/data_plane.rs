@@ -24,6 +24,7 @@ use tokio::time::sleep;
 
 use crate::agent::{ANSWER_WITHIN, AgentHandle, STARTING_GATEWAY_WITHIN};
 use crate::comparisons::Comparisons;
+use crate::http::h2::successor::ServedSessions;
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::observe::Observer;
@@ -96,6 +97,7 @@ struct DataPlaneState {
     is_shutdown_announced: AtomicBool,
     empty_services: EmptyServices,
     sessions: session::SessionPool,
+    served_sessions: Arc<ServedSessions>,
     applications: application::ApplicationPool,
     tls_applications: TlsApplications,
     istio: Option<IstioPools>,
@@ -203,6 +205,7 @@ impl DataPlane {
             is_shutdown_announced: AtomicBool::new(false),
             empty_services: EmptyServices::default(),
             sessions,
+            served_sessions: Arc::default(),
             applications,
             tls_applications: TlsApplications::default(),
             istio: istiod.map(IstioPools::new),
@@ -348,6 +351,10 @@ impl DataPlane {
 
     pub(crate) fn sessions(&self) -> &session::SessionPool {
         &self.0.sessions
+    }
+
+    pub(crate) fn served_sessions(&self) -> &Arc<ServedSessions> {
+        &self.0.served_sessions
     }
 
     pub(crate) fn application_pool(&self) -> &application::ApplicationPool {

@@ -227,6 +227,8 @@ pub struct Metrics {
     pub redirection_lost: Gauge,
     /// Sessions to other clusters that have moved to another gateway.
     pub sessions_moved: Counter,
+    /// Bulk transfers that have moved from a shared session to one of their own.
+    pub transfers_moved: Counter,
     /// Handshakes that failed, in either direction.
     pub handshakes_failed: Family<ReasonLabels, Counter>,
     /// Open connections and streams that were ended because the rules no longer allow them.
@@ -286,6 +288,7 @@ impl Metrics {
             tunnels: Gauge::default(),
             redirection_lost: Gauge::default(),
             sessions_moved: Counter::default(),
+            transfers_moved: Counter::default(),
             handshakes_failed: Family::default(),
             forbidden_calls_ended: Counter::default(),
             refused: Family::default(),
@@ -316,6 +319,8 @@ impl Metrics {
         registry.register("tunnel_sessions", "Open tunnel sessions", metrics.tunnels.clone());
         let help = "Sessions to other clusters that have moved to another gateway";
         registry.register("sessions_moved", help, metrics.sessions_moved.clone());
+        let help = "Bulk transfers that have moved from a shared session to one of their own";
+        registry.register("transfers_moved", help, metrics.transfers_moved.clone());
         let help = "TLS handshakes that failed";
         registry.register("handshakes_failed", help, metrics.handshakes_failed.clone());
         let help = "Open connections and streams that were ended because the rules no longer allow them";

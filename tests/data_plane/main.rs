@@ -25,6 +25,7 @@ mod local_ports;
 mod long_streams;
 mod many_streams;
 mod mesh_routes;
+mod moved_transfers;
 mod open_calls;
 mod other_ways;
 mod quiet;

@@ -16,6 +16,7 @@ use isthmus_model::decision::affinity::{group_score, score};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Service, View};
+use isthmus_proxy::http::h2::SESSION_ALPN;
 use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
 use isthmus_proxy::listeners::serve_terminated;
 use isthmus_proxy::metrics::{Direction, FailureReason};
@@ -137,7 +138,7 @@ impl EastWestListener {
         let metrics = plane.metrics().clone();
         let limit = ConnectionLimit::with_gauge(ListenerLimits::PUBLIC, Direction::EastWest, &metrics);
         let shared = Arc::new(ListenerState {
-            known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[ALPN_H2])),
+            known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[SESSION_ALPN, ALPN_H2])),
             newcomers: TlsAcceptor::from(identity.server_config(ClientAuth::None, &[ALPN_H2])),
             load: SessionCounts::default(),
             load_balancers: self.load_balancers,

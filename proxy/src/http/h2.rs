@@ -10,13 +10,18 @@ pub(crate) mod client;
 mod data;
 pub(crate) mod flow;
 mod frames;
+mod length;
 pub(crate) mod ping;
 mod queue;
 pub(crate) mod server;
 pub(crate) mod signals;
+pub(crate) mod successor;
+pub(crate) mod transfers;
 mod transport;
 mod tunnel;
 mod wear;
 mod window;
+mod writer;
 
 pub use body::Http2BodyReader;
+pub use successor::SESSION_ALPN;

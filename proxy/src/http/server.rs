@@ -181,7 +181,7 @@ pub async fn serve_client(
     match (protocol, quiet) {
         (DownstreamProtocol::Http2, _) => {
             let carries = quiet.map_or(PeerKind::SingleClient, PeerKind::ExternalHosts);
-            Box::pin(h2::server::serve(Box::new(stream), carries, drain.cancelled(), handle)).await;
+            Box::pin(h2::server::serve(Box::new(stream), carries, None, drain.cancelled(), handle)).await;
         }
         (_, quiet) => {
             let serving = h1::server::serve(stream, drain, can_serve, |request| handle(request));
@@ -214,7 +214,7 @@ mod tests {
                     Response::new(Body::empty())
                 })
             };
-            tokio::spawn(h2::server::serve(Box::new(far), carries, std::future::pending(), Arc::new(handle)));
+            tokio::spawn(h2::server::serve(Box::new(far), carries, None, std::future::pending(), Arc::new(handle)));
             let session = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(near)).await;
             let (mut send, connection) = session.expect("a session");
             let ended = tokio::spawn(connection);

@@ -17,6 +17,7 @@ use super::istio;
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{MOVE_ALPN, Signals};
+use crate::http::h2::successor::SuccessorAcceptor;
 use crate::http::server::{Answering, PeerKind, REMOTE_LIVENESS_TIMEOUT, SHARED_RECORDS_MAX};
 use crate::http::{RequestBody, h2, reply};
 use crate::lifecycle::drain::belongs_elsewhere;
@@ -291,6 +292,9 @@ impl Listener {
         let listener = self.clone();
         let own = plane.identity().id();
         let view_of = plane.clone();
+        let successors = session.key.filter(|_| is_elsewhere).map(|key| {
+            Box::new(SuccessorAcceptor::new(plane.served_sessions().clone(), key, session.peer.id().clone()))
+        });
         let ends = async move {
             let leaving = async {
                 match site {
@@ -327,7 +331,7 @@ impl Listener {
             Box::pin(run(connection.clone(), request))
         };
         let carries = if is_elsewhere { PeerKind::OtherCluster } else { PeerKind::SameCluster };
-        h2::server::serve(stream, carries, ends, Arc::new(handle)).await;
+        h2::server::serve(stream, carries, successors, ends, Arc::new(handle)).await;
     }
 }
 

@@ -42,6 +42,7 @@ use super::stall::{PathLiveness, PeerStall};
 use crate::http::h2::client::{Http2ClientConnection, Sender, ServerKind};
 use crate::http::h2::flow::{LastLongStream, SessionFlow};
 use crate::http::h2::signals::Signals;
+use crate::http::h2::successor::{SESSION_ALPN, session_key};
 use crate::http::server::{SESSION_LIVENESS_TIMEOUT, SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{FailureReason, Metrics};
 use crate::net::handshake::HANDSHAKE_WITHIN;
@@ -172,6 +173,8 @@ pub(super) struct DialedSession {
     pub(super) fallback: Option<SocketAddr>,
     /// Migrates the session between gateways. Set for a session to a sidecar of another cluster.
     pub(super) migrator: Option<Box<OutboundMoves>>,
+    /// The destination, with the identities that it had when the session was opened.
+    pub(super) destination: Upstream,
 }
 
 impl Dial {
@@ -365,7 +368,7 @@ impl Dial {
         }
         let flow = matches!(self.destination, Upstream::Remote { .. }).then(|| {
             tls.get_mut().0.get_mut().tune_for_wan();
-            Arc::new(SessionFlow::reporting_to(self.last_long_stream.clone()))
+            Arc::new(SessionFlow::reporting_to(self.last_long_stream.clone()).with_key(session_key(tls.get_ref().1)))
         });
         let switch = (flow.is_some() && !peer.id().is_gateway()).then(|| tls.get_mut().0.enable_migration());
         let (stream, first_message) = FirstMessageStream::new(tls);
@@ -401,6 +404,7 @@ impl Dial {
             flow,
             fallback,
             migrator: moves,
+            destination: self.destination.clone(),
         })
     }
 
@@ -409,7 +413,9 @@ impl Dial {
         let site = self.site.clone();
         let began = Instant::now();
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
-        let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
+        let is_remote = matches!(self.destination, Upstream::Remote { .. });
+        let alpn: &[&[u8]] = if is_remote { &[SESSION_ALPN, b"h2"] } else { &[b"h2"] };
+        let mut tls = handshake(identity.client_config(expected, alpn), &self.sni(), tcp).await?;
         let took = began.elapsed();
         self.path.record_handshake(took);
         // After a slow handshake, wait for the server's first bytes. In TLS 1.3 the client finishes first, so the

@@ -10,6 +10,7 @@ mod liveness;
 mod open;
 mod refusals;
 mod slots;
+mod spread;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

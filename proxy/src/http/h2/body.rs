@@ -6,19 +6,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, RecvStream};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use http_body::{Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use super::data::DataReader;
-use super::flow::StreamMeter;
-use super::queue::SendQueue;
+use super::length::BodyLength;
 use super::window::Inflow;
+use super::writer::DataWriter;
 use crate::http::Body;
 use crate::http::body::{BodyError, FORBIDDEN_RESET};
 use crate::http::unsent::{SendProgress, Supply};
+use crate::memory::Charge;
 
 /// A final piece up to this size is sent without waiting for flow-control capacity.
 const SMALL_MAX: usize = 4 * 1024;
@@ -31,14 +32,18 @@ pub struct Http2BodyReader {
     data: DataReader,
     /// The remaining bytes, if the message declares its length.
     remaining: Option<u64>,
+    /// Whether the length has to be checked here. Otherwise `h2` does that.
+    checks_length: bool,
 }
 
 impl Http2BodyReader {
-    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, inflow: &Arc<Inflow>) -> Self {
-        // `h2` checks the length against the data received.
+    pub(super) fn new(stream: RecvStream, headers: &mut HeaderMap, inflow: &Arc<Inflow>) -> Self {
+        let is_over = stream.is_end_stream();
+        let length = if is_over { BodyLength::Plain } else { BodyLength::receive(headers, inflow) };
         let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-        let remaining = if stream.is_end_stream() { Some(0) } else { declared() };
-        Self { data: DataReader::new(stream, inflow, remaining), remaining }
+        let remaining = if is_over { Some(0) } else { declared() };
+        let checks_length = matches!(length, BodyLength::Renamed(_));
+        Self { data: DataReader::new(stream, inflow, length, remaining), remaining, checks_length }
     }
 
     /// Buffers small frames that arrive while the body is not being read.
@@ -50,14 +55,24 @@ impl Http2BodyReader {
         if let Some(data) = ready!(self.data.poll(cx)?) {
             // The reader limits how much it holds at once.
             self.data.release(data.len());
+            if self.checks_length && self.remaining < Some(data.len() as u64) {
+                return Poll::Ready(Some(Err(Reason::PROTOCOL_ERROR.into())));
+            }
             self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
             return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        if self.lacks_data() {
+            return Poll::Ready(Some(Err(Reason::PROTOCOL_ERROR.into())));
         }
         self.data.poll_trailers(cx).map_ok(Frame::trailers)
     }
 
+    fn lacks_data(&self) -> bool {
+        self.checks_length && self.remaining > Some(0)
+    }
+
     pub(crate) fn is_end_stream(&self) -> bool {
-        self.data.is_end_stream()
+        self.data.is_end_stream() && !self.lacks_data()
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
@@ -80,12 +95,12 @@ pub(super) enum Http2SendError {
 /// A body that is being sent.
 pub(super) struct Http2BodyWriter {
     supply: Supply,
-    stream: SendStream<Bytes>,
-    queue: SendQueue,
+    stream: DataWriter,
     /// Data that waits for flow-control capacity, and whether it is the last.
     data: Option<(Bytes, bool)>,
+    /// Counts `data` while it waits.
+    waiting: Charge,
     broken: Option<Box<Broken>>,
-    meter: Option<StreamMeter>,
 }
 
 struct Broken {
@@ -94,8 +109,8 @@ struct Broken {
 }
 
 impl Http2BodyWriter {
-    pub(super) fn new(body: Body, stream: SendStream<Bytes>, meter: Option<StreamMeter>) -> Self {
-        Self { supply: Supply::new(body), stream, queue: SendQueue::default(), data: None, broken: None, meter }
+    pub(super) fn new(body: Body, stream: DataWriter) -> Self {
+        Self { supply: Supply::new(body), stream, data: None, waiting: Charge::default(), broken: None }
     }
 
     pub(super) fn progress(&self) -> SendProgress {
@@ -110,22 +125,22 @@ impl Http2BodyWriter {
                 let error = self.broken.take().map(|broken| Http2SendError::Source(broken.error));
                 return Poll::Ready(Err(error.unwrap_or(Http2SendError::Closed)));
             }
-            if self.data.is_some() {
-                let room = self.poll_room(cx);
-                if room.is_pending() {
-                    self.supply.wait(cx, 0);
-                }
-                ready!(room)?;
-            }
-            if let Some((data, is_last)) = self.data.take() {
-                self.stream.send_data(data, is_last)?;
-                if is_last {
-                    return Poll::Ready(Ok(()));
-                }
-            }
-            if self.queue.poll_room(cx).is_pending() {
+            let Poll::Ready(room) = self.poll_room(cx) else {
+                self.waiting.set(self.data.as_ref().map_or(0, |(data, _)| data.len()));
                 self.supply.wait(cx, 0);
                 return Poll::Pending;
+            };
+            room?;
+            if let Some((mut data, is_last)) = self.data.take() {
+                self.waiting.set(0);
+                let chunk = data.split_to(data.len().min(self.stream.chunk_max()));
+                let ends = is_last && data.is_empty();
+                self.stream.send_data(chunk, ends)?;
+                if ends {
+                    return Poll::Ready(Ok(()));
+                }
+                self.data = (!data.is_empty()).then_some((data, is_last));
+                continue;
             }
             let Poll::Ready(frame) = self.supply.poll_frame(cx) else {
                 // The peer may not want the rest.
@@ -137,8 +152,6 @@ impl Http2BodyWriter {
             match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
-                        self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
-                        let data = self.queue.count(data);
                         let is_last = self.supply.is_end_stream();
                         if data.is_empty() || (is_last && data.len() <= SMALL_MAX) {
                             self.stream.send_data(data, is_last)?;
@@ -146,9 +159,6 @@ impl Http2BodyWriter {
                                 return Poll::Ready(Ok(()));
                             }
                         } else {
-                            // Reserved only when there is data, because other streams cannot use reserved capacity.
-                            // `h2` reserves the rest by itself.
-                            self.stream.reserve_capacity(1);
                             self.data = Some((data, is_last));
                         }
                     }
@@ -165,12 +175,13 @@ impl Http2BodyWriter {
         }
     }
 
+    /// Ready when the queue has room, and the waiting data has flow-control capacity.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Http2SendError>> {
-        while self.stream.capacity() == 0 {
-            match ready!(self.stream.poll_capacity(cx)) {
-                Some(room) => drop(room?),
-                None => return Poll::Ready(Err(Http2SendError::Closed)),
-            }
+        ready!(self.stream.poll_queue(cx));
+        if self.data.is_some() {
+            // Reserved only when there is data, because other streams cannot use reserved capacity. `h2` reserves the
+            // rest by itself.
+            ready!(self.stream.poll_capacity(cx, 1)).ok_or(Http2SendError::Closed)??;
         }
         Poll::Ready(Ok(()))
     }

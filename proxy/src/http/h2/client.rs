@@ -16,11 +16,14 @@ use http_body::Body as _;
 use super::batch::BatchedStream;
 use super::body::{Http2BodyReader, Http2BodyWriter, Http2SendError};
 use super::flow::SessionFlow;
+use super::length::BodyLength;
 use super::ping::Pinger;
+use super::successor::MovableSession;
 use super::transport::{Http2Transport, PeerLiveness};
 use super::tunnel::Http2Tunnel;
 use super::wear::{self, WornSignal};
 use super::window::{Inflow, ReceiveWindows};
+use super::writer::DataWriter;
 use crate::http::body::{BodyError, IncomingBody};
 use crate::http::interim::Hold;
 use crate::http::server::{
@@ -146,6 +149,15 @@ impl Sender {
         self.requests.current_max_send_streams()
     }
 
+    /// Returns the handle that moves the session's transfers, if its peer supports that.
+    pub(crate) fn movable(&self) -> Option<MovableSession> {
+        Some(MovableSession { inflow: self.inflow.clone(), transfers: self.inflow.transfers()?.clone() })
+    }
+
+    pub(super) fn into_parts(self) -> (SendRequest<Bytes>, Arc<Inflow>) {
+        (self.requests, self.inflow)
+    }
+
     /// Sends a request. Above the peer's stream limit, it is queued.
     pub(crate) fn send(mut self, request: Request<Body>) -> Result<ClientExchange, Http2RequestError> {
         let (mut parts, body) = request.into_parts();
@@ -158,6 +170,7 @@ impl Sender {
         let hold = Hold::new(&mut parts.headers, body.expects_continue());
         let is_connect = parts.method == Method::CONNECT;
         let interims = body.interims();
+        let length = if is_over { BodyLength::Plain } else { BodyLength::send(&mut parts.headers, &self.inflow) };
         let sent = self.requests.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
         let (response, stream) = sent.map_err(Http2RequestError::NotSent)?;
         let outgoing = match is_over {
@@ -165,7 +178,8 @@ impl Sender {
             true => PendingBody::Nothing,
             false => {
                 let meter = self.inflow.meter(body.size_hint().exact());
-                PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, meter)))
+                let stream = DataWriter::new(stream, &self.inflow, length, meter);
+                PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream)))
             }
         };
         let is_queued = self.requests.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
@@ -241,7 +255,7 @@ impl Future for ClientExchange {
             PendingBody::Body(sending) if !hold.is_on() => Some(send_on(sending)),
             PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Nothing => None,
         };
-        let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, inflow)));
+        let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &mut parts.headers, inflow)));
         let body = if let Some(answering) = answering { body.hold_until_end(answering) } else { body };
         Poll::Ready(Ok(Response::from_parts(parts, body)))
     }

@@ -1,14 +1,19 @@
 //! The incoming data of an HTTP/2 stream.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use h2::RecvStream;
+use h2::{Reason, RecvStream};
 use http::HeaderMap;
+use tokio::sync::oneshot;
 
-use super::flow::StreamMeter;
+use super::flow::{LONG_STREAM_BYTES, StreamMeter};
+use super::length::BodyLength;
+use super::successor::{StreamSlot, is_moved};
+use super::transfers::{TransferDirection, TransferId, TransferState};
 use super::window::{Inflow, InflowEntry};
 
 /// Frames up to this size cost `h2` more than their bytes while they are queued.
@@ -23,19 +28,52 @@ pub(super) struct DataReader {
     has_messages: bool,
     /// The end of the data or its error, until it is returned to the reader.
     end: Option<Result<(), h2::Error>>,
+    has_failed: bool,
+    /// Set at the end of the data, if the stream has expected a successor.
+    sequel: Option<Box<DataSequel>>,
+    transfer: TransferState,
     /// Measures the stream. Only set on sessions between clusters.
     meter: Option<StreamMeter>,
     entry: InflowEntry,
 }
 
+/// The part of a stream that follows its data.
+enum DataSequel {
+    Trailers(Option<Result<HeaderMap, h2::Error>>),
+    Successor(oneshot::Receiver<Box<DataReader>>),
+}
+
 impl DataReader {
-    /// `length` is the length that the message declares.
-    pub(super) fn new(mut stream: RecvStream, inflow: &Arc<Inflow>, length: Option<u64>) -> Self {
-        let entry = inflow.add_stream(&mut stream);
+    /// `declared` is the length that the message declares, and `length` the way in which it does.
+    pub(super) fn new(stream: RecvStream, inflow: &Arc<Inflow>, length: BodyLength, declared: Option<u64>) -> Self {
+        let mut reader = Self::with_slot(stream, inflow, declared, None);
+        match length {
+            BodyLength::Unknown => {}
+            BodyLength::Plain => reader.transfer = TransferState::Fixed,
+            BodyLength::Renamed(length) => reader.list(Some(length)),
+        }
+        reader
+    }
+
+    /// Creates the reader of a successor, which holds `slot` until it is dropped.
+    pub(super) fn successor(stream: RecvStream, inflow: &Arc<Inflow>, slot: StreamSlot) -> Box<Self> {
+        Box::new(Self::with_slot(stream, inflow, Some(LONG_STREAM_BYTES), Some(slot)))
+    }
+
+    fn with_slot(mut stream: RecvStream, inflow: &Arc<Inflow>, length: Option<u64>, slot: Option<StreamSlot>) -> Self {
+        let entry = inflow.add_stream(&mut stream, slot);
         let mut meter = inflow.meter(length);
         meter.iter_mut().for_each(|meter| meter.set_may_have_unread(true));
+        let transfer = if inflow.transfers().is_some() { TransferState::Small(0) } else { TransferState::Fixed };
         let joined = BytesMut::new();
-        Self { stream, joined, has_messages: false, end: None, meter, entry }
+        Self { stream, joined, has_messages: false, end: None, has_failed: false, sequel: None, transfer, meter, entry }
+    }
+
+    fn list(&mut self, length: Option<u64>) {
+        if let Some(session) = self.entry.transfers() {
+            let id = TransferId { direction: TransferDirection::Incoming, stream: self.stream.stream_id().as_u32() };
+            self.transfer = session.list(id, length);
+        }
     }
 
     /// Joins small frames that arrive while the stream is not being read: `h2` closes a connection on which too many
@@ -52,7 +90,8 @@ impl DataReader {
         }
     }
 
-    /// Returns the next data. The peer may send more once it is [released](Self::release).
+    /// Returns the next data. The peer may send more once it is [released](Self::release), which must happen before
+    /// the next call, because that may go on in a successor.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         if !self.joined.is_empty() {
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze())));
@@ -64,17 +103,46 @@ impl DataReader {
                 return Poll::Ready(Some(data));
             }
         }
-        Poll::Ready(self.end.replace(Ok(())).and_then(Result::err).map(Err))
+        if let Some(Err(error)) = self.end.replace(Ok(())) {
+            return Poll::Ready(Some(Err(error)));
+        }
+        let Some(DataSequel::Successor(successor)) = self.sequel.as_deref_mut() else { return Poll::Ready(None) };
+        let Ok(successor) = ready!(Pin::new(successor).poll(cx)) else {
+            // The successor's session has failed, and the rest of the data with it.
+            self.sequel = Some(Box::new(DataSequel::Trailers(Some(Err(Reason::INTERNAL_ERROR.into())))));
+            return Poll::Ready(Some(Err(Reason::INTERNAL_ERROR.into())));
+        };
+        *self = *successor;
+        self.poll(cx)
     }
 
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         self.entry.claim();
         let data = ready!(self.stream.poll_data(cx));
-        if let Some(Ok(data)) = &data {
-            self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
-            self.has_messages |= data.len() <= MESSAGE_MAX;
+        match &data {
+            Some(Ok(data)) => {
+                self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
+                self.has_messages |= data.len() <= MESSAGE_MAX;
+                if self.transfer.count_chunk(data.len()) {
+                    self.list(None);
+                }
+            }
+            Some(Err(_)) => self.has_failed = true,
+            None => self.read_sequel(cx),
         }
         Poll::Ready(data)
+    }
+
+    /// Finds out whether the data goes on in a successor. Its writer may have ended before it could move.
+    fn read_sequel(&mut self, cx: &mut Context<'_>) {
+        self.transfer = TransferState::Fixed;
+        let Some(successor) = self.entry.take_successor() else { return };
+        // The data ends only with the trailers or with the stream, so this does not wait.
+        let Poll::Ready(trailers) = self.stream.poll_trailers(cx) else { return };
+        self.sequel = Some(Box::new(match trailers {
+            Ok(Some(trailers)) if is_moved(&trailers) => DataSequel::Successor(successor),
+            other => DataSequel::Trailers(other.transpose()),
+        }));
     }
 
     /// Releases `count` bytes of flow-control capacity.
@@ -88,16 +156,22 @@ impl DataReader {
 
     /// Returns the trailers, after the data.
     pub(super) fn poll_trailers(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<HeaderMap, h2::Error>>> {
-        self.stream.poll_trailers(cx).map(Result::transpose)
+        match self.sequel.as_deref_mut() {
+            Some(DataSequel::Trailers(trailers)) => Poll::Ready(trailers.take()),
+            Some(DataSequel::Successor(_)) | None => self.stream.poll_trailers(cx).map(Result::transpose),
+        }
     }
 
     /// Whether the end of the data, or its error, was read.
     pub(super) fn has_ended(&self) -> bool {
-        self.end.is_some()
+        self.has_failed || (self.end.is_some() && !matches!(self.sequel.as_deref(), Some(DataSequel::Successor(_))))
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
-        self.joined.is_empty() && !matches!(self.end, Some(Err(_))) && self.stream.is_end_stream()
+        self.joined.is_empty()
+            && self.sequel.is_none()
+            && !matches!(self.end, Some(Err(_)))
+            && self.stream.is_end_stream()
     }
 }
 
@@ -140,7 +214,7 @@ mod tests {
         let mut connection = opening.await.expect("a connection");
         let (request, _respond) = connection.accept().await.expect("a request").expect("valid");
         let serving = tokio::spawn(async move { connection.accept().await.is_none() });
-        let mut data = DataReader::new(request.into_body(), &Inflow::new(None), None);
+        let mut data = DataReader::new(request.into_body(), &Inflow::new(None), BodyLength::Unknown, None);
         assert_eq!(poll_fn(|cx| data.poll(cx)).await.expect("data").expect("unbroken"), MESSAGE);
         let rest = (MESSAGES - 1) * MESSAGE.len();
         let joined = poll_fn(|cx| {

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use isthmus_model::value::digest::Digest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::transfers::SessionTransfers;
+
 /// The size at which a stream is long (a bulk transfer). It would delay a request queued behind it by 0.1 s at 20
 /// Mbit/s.
-const LONG_STREAM_BYTES: u64 = 256 * 1024;
+pub(super) const LONG_STREAM_BYTES: u64 = 256 * 1024;
 /// Smaller chunks are treated as messages, and are not counted towards [`LONG_STREAM_BYTES`].
-const COUNTED_CHUNK_MIN: usize = 4 * 1024;
+pub(super) const COUNTED_CHUNK_MIN: usize = 4 * 1024;
 /// How long after a bulk transfer a service is expected to have more of them.
 const RECENT_LONG_STREAM_TTL: Duration = Duration::from_secs(300);
 
@@ -41,12 +44,19 @@ pub(crate) struct SessionFlow {
     had_long_stream: AtomicBool,
     is_abandoned: AtomicBool,
     service: Arc<LastLongStream>,
+    /// Set if both ends can move streams to other sessions.
+    pub(super) transfers: Option<Arc<SessionTransfers>>,
 }
 
 impl SessionFlow {
     /// Creates the statistics of a session, which record the time of each long stream in `service`.
     pub(crate) fn reporting_to(service: Arc<LastLongStream>) -> Self {
         Self { service, ..Self::default() }
+    }
+
+    /// Lets the streams move to other sessions, if the session has a [key](super::successor::session_key).
+    pub(crate) fn with_key(self, key: Option<Digest>) -> Self {
+        Self { transfers: key.map(SessionTransfers::new), ..self }
     }
 
     /// Whether a long stream is open.

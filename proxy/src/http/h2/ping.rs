@@ -67,6 +67,9 @@ impl Pinger {
     ) -> Option<Duration> {
         let Some(pings) = &mut self.pings else { return pending().await };
         let sent = Instant::now();
+        if let Some(transfers) = self.tuning.as_ref().and_then(|tuning| tuning.inflow.transfers()) {
+            transfers.record_ping(sent);
+        }
         let mut signs = self.liveness.activity_count();
         let mut silence = PingWait { since: sent, lasted: Duration::ZERO };
         let mut answer = pin!(pings.ping(Ping::opaque()));
@@ -132,6 +135,9 @@ impl WindowTuning {
     }
 
     fn record_sample(&mut self, round_trip: Duration) {
+        if let Some(transfers) = self.inflow.transfers() {
+            transfers.record_round_trip(round_trip);
+        }
         let (now, consumed) = self.current_sample();
         let (before, consumed_before) = std::mem::replace(&mut self.last_sample, (now, consumed));
         let buffering_streams = self.flow.streams_with_unread.load(Ordering::Relaxed);

@@ -43,10 +43,11 @@ impl Drop for QueuedChunk {
 }
 
 impl SendQueue {
-    /// Ready when the queue is shorter than the stream's allowance. `h2` empties the queue of a stream that fails.
-    pub(super) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+    /// Ready when the queue is shorter than `bytes_max` and the stream's allowance. `h2` empties the queue of a stream
+    /// that fails.
+    pub(super) fn poll_room(&self, cx: &Context<'_>, bytes_max: usize) -> Poll<()> {
         let Some(queue) = &self.counted else { return Poll::Ready(()) };
-        let allowance = memory::usage().allowance();
+        let allowance = memory::usage().allowance().min(bytes_max);
         let has_room = || queue.bytes.load(Ordering::Acquire) < allowance;
         if has_room() {
             return Poll::Ready(());
@@ -81,7 +82,7 @@ mod tests {
     async fn writer_waits_until_the_queued_data_is_dropped() {
         let mut queue = SendQueue::default();
         let chunk = queue.count(vec![0; ALLOWANCE_MAX].into());
-        let mut room = Box::pin(async move { poll_fn(|cx| queue.poll_room(cx)).await });
+        let mut room = Box::pin(async move { poll_fn(|cx| queue.poll_room(cx, usize::MAX)).await });
         assert!(room.as_mut().now_or_never().is_none());
         let writer = tokio::spawn(room);
         tokio::task::yield_now().await;

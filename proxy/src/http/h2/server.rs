@@ -15,10 +15,14 @@ use tokio::time::sleep;
 
 use super::batch::BatchedStream;
 use super::body::{Http2BodyReader, Http2BodyWriter};
+use super::flow::SessionFlow;
+use super::length::BodyLength;
 use super::ping::Pinger;
+use super::successor::SuccessorAcceptor;
 use super::transport::Http2Transport;
 use super::tunnel::Http2Tunnel;
 use super::window::{Inflow, ReceiveWindows};
+use super::writer::DataWriter;
 use super::{authority, wear};
 use crate::http::body::IncomingBody;
 use crate::http::idle::watched;
@@ -60,6 +64,15 @@ impl Drop for OpenStreamGuard {
 }
 
 impl ServerStreams {
+    fn new(carries: PeerKind, successors: Option<&SuccessorAcceptor>) -> Arc<Self> {
+        let flow = || Arc::new(SessionFlow::default().with_key(successors.map(|successors| successors.key)));
+        let inflow = Inflow::new((carries == PeerKind::OtherCluster).then(flow));
+        if let Some(successors) = successors {
+            successors.register(&inflow);
+        }
+        Arc::new(Self { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), inflow })
+    }
+
     fn add_stream(self: &Arc<Self>) -> OpenStreamGuard {
         self.open.fetch_add(1, Ordering::AcqRel);
         OpenStreamGuard { streams: self.clone(), _memory: OpenStream::begin() }
@@ -110,10 +123,15 @@ fn builder(carries: PeerKind, windows: &ReceiveWindows) -> Builder {
 }
 
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests
-/// are answered. A [worn](wear) connection drains too.
-pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
-    let inflow = Inflow::new((carries == PeerKind::OtherCluster).then(Arc::default));
-    let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), inflow });
+/// are answered. A [worn](wear) connection drains too. With `successors`, streams can move from and to the session.
+pub(crate) async fn serve(
+    io: BoxedStream,
+    carries: PeerKind,
+    successors: Option<Box<SuccessorAcceptor>>,
+    drain: impl Future<Output = ()>,
+    handle: Handler,
+) {
+    let streams = ServerStreams::new(carries, successors.as_deref());
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
     let (io, worn) = wear::watch_server(io, error_resets_max(carries));
@@ -173,6 +191,10 @@ pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future
         };
         match accepted {
             Some(Ok((request, respond))) => {
+                if let Some(successors) = successors.as_ref().filter(|_| SuccessorAcceptor::is_successor(&request)) {
+                    successors.accept(request, respond, &streams.inflow, Arc::new(streams.add_stream()));
+                    continue;
+                }
                 let (request, exchange) = ServerExchange::new(request, respond, &streams.inflow);
                 let answering = handle(request);
                 let answered = exchange.respond_when_ready(answering, streams.add_stream());
@@ -211,7 +233,7 @@ impl ServerExchange {
         } else if incoming.is_end_stream() {
             (RequestBody::empty(), None)
         } else {
-            (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, inflow))), None)
+            (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &mut parts.headers, inflow))), None)
         };
         let body = body.with_interims(interims.clone(), expects);
         (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
@@ -252,9 +274,11 @@ impl ServerExchange {
         if let Some(length) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
             parts.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
         }
+        let inflow = &open.streams.inflow;
+        let length = if is_over { BodyLength::Plain } else { BodyLength::send(&mut parts.headers, inflow) };
         let sent = match self.respond.send_response(Response::from_parts(parts, ()), is_over) {
             Ok(stream) if !is_over => {
-                let mut sending = Http2BodyWriter::new(body, stream, None);
+                let mut sending = Http2BodyWriter::new(body, DataWriter::new(stream, inflow, length, None));
                 poll_fn(|cx| sending.poll(cx)).await.map_err(|error| error.to_string())
             }
             Ok(_) => Ok(()),

@@ -16,10 +16,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::data::DataReader;
-use super::flow::StreamMeter;
-use super::queue::SendQueue;
+use super::length::BodyLength;
 use super::server::OpenStreamGuard;
 use super::window::Inflow;
+use super::writer::DataWriter;
 use crate::net::socket::ByteStream;
 
 /// The trailer that signals a TCP reset.
@@ -38,10 +38,8 @@ enum SendState {
 
 /// Both directions of the stream. Dropping it before they have ended resets the stream.
 pub(super) struct Http2Tunnel {
-    outgoing: SendStream<Bytes>,
-    queue: SendQueue,
+    outgoing: DataWriter,
     sending: SendState,
-    send_meter: Option<StreamMeter>,
     incoming: DataReader,
     /// Data received but not yet read.
     unread: Bytes,
@@ -57,11 +55,9 @@ impl Http2Tunnel {
         open: Option<OpenStreamGuard>,
     ) -> Self {
         Self {
-            outgoing,
-            queue: SendQueue::default(),
+            outgoing: DataWriter::new(outgoing, inflow, BodyLength::Unknown, inflow.meter(None)),
             sending: SendState::Open,
-            send_meter: inflow.meter(None),
-            incoming: DataReader::new(incoming, inflow, None),
+            incoming: DataReader::new(incoming, inflow, BodyLength::Unknown, None),
             unread: Bytes::new(),
             _open: open,
         }
@@ -74,17 +70,13 @@ impl Http2Tunnel {
         len: usize,
         first: impl FnOnce(usize) -> Bytes,
     ) -> Poll<io::Result<usize>> {
-        ready!(self.queue.poll_room(cx));
-        self.outgoing.reserve_capacity(len);
-        while self.outgoing.capacity() == 0 {
-            if !matches!(ready!(self.outgoing.poll_capacity(cx)), Some(Ok(_))) {
-                return Poll::Ready(Err(self.refusal(cx)));
-            }
-        }
-        let count = self.outgoing.capacity().min(len);
-        self.send_meter.iter_mut().for_each(|meter| meter.count_chunk(count));
-        let data = self.queue.count(first(count));
-        match self.outgoing.send_data(data, false) {
+        ready!(self.outgoing.poll_queue(cx));
+        let wanted = len.min(self.outgoing.chunk_max());
+        let Some(Ok(capacity)) = ready!(self.outgoing.poll_capacity(cx, wanted)) else {
+            return Poll::Ready(Err(self.refusal(cx)));
+        };
+        let count = capacity.min(wanted);
+        match self.outgoing.send_data(first(count), false) {
             Ok(()) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),
         }

@@ -3,7 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::task::Context;
 use std::time::Duration;
@@ -13,9 +13,13 @@ use futures_util::task::AtomicWaker;
 use h2::{FlowControl, RecvStream};
 use parking_lot::Mutex;
 use slab::Slab;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
+use super::data::DataReader;
 use super::flow::{SessionFlow, StreamMeter};
+use super::successor::StreamSlot;
+use super::transfers::SessionTransfers;
 use super::transport::Http2Transport;
 use crate::memory::{self, Charge, TransferCount};
 use crate::net::flow_control::{Backlog, READABLE_MIN, STREAM_WINDOW, WindowPolicy, stream_window};
@@ -43,6 +47,8 @@ pub(super) struct Inflow {
     /// The extra bytes that the link needs in each stream's window.
     growth: AtomicU32,
     connection_task: AtomicWaker,
+    /// Whether any stream has expected a successor. Until then, the end of a stream takes no lock to look for one.
+    has_successors: AtomicBool,
     /// The statistics of a session between clusters.
     pub(super) session: Option<Arc<SessionFlow>>,
 }
@@ -51,6 +57,10 @@ struct ReceivingStream {
     flow_control: FlowControl,
     is_claimed: bool,
     is_transfer_until: Option<Instant>,
+    /// The stream in which the data may go on.
+    successor: Option<oneshot::Receiver<Box<DataReader>>>,
+    /// Set if the stream is a successor itself.
+    _slot: Option<StreamSlot>,
 }
 
 impl Inflow {
@@ -62,16 +72,38 @@ impl Inflow {
             is_paused: AtomicBool::new(false),
             growth: AtomicU32::new(0),
             connection_task: AtomicWaker::new(),
+            has_successors: AtomicBool::new(false),
             session,
         })
     }
 
-    /// Counts the unread data of `stream` until the result is dropped.
-    pub(super) fn add_stream(self: &Arc<Self>, stream: &mut RecvStream) -> InflowEntry {
+    /// Counts the unread data of `stream`, and holds `slot`, until the result is dropped.
+    pub(super) fn add_stream(self: &Arc<Self>, stream: &mut RecvStream, slot: Option<StreamSlot>) -> InflowEntry {
         let flow_control = stream.flow_control().clone();
-        let key =
-            self.streams.lock().insert(ReceivingStream { flow_control, is_claimed: false, is_transfer_until: None });
+        let receiving =
+            ReceivingStream { flow_control, is_claimed: false, is_transfer_until: None, successor: None, _slot: slot };
+        let key = self.streams.lock().insert(receiving);
         InflowEntry { inflow: self.clone(), key, is_claimed: false }
+    }
+
+    /// Returns the session's transfers, if they can move to other sessions.
+    pub(super) fn transfers(&self) -> Option<&Arc<SessionTransfers>> {
+        self.session.as_ref()?.transfers.as_ref()
+    }
+
+    /// Returns the way to hand the reader of `stream` a successor, which replaces an earlier one. `None` unless the
+    /// reader has begun, so that a peer cannot build chains of successors.
+    pub(super) fn expect_successor(&self, stream: u32) -> Option<oneshot::Sender<Box<DataReader>>> {
+        let (sender, receiver) = oneshot::channel();
+        self.has_successors.store(true, Release);
+        let mut streams = self.streams.lock();
+        let mut claimed = streams.iter_mut().map(|(_, receiving)| receiving).filter(|receiving| receiving.is_claimed);
+        let receiving = claimed.find(|receiving| receiving.flow_control.stream_id().as_u32() == stream)?;
+        let replaced = receiving.successor.replace(receiver);
+        // The earlier successor may be a stream of this connection, whose drop takes the lock.
+        drop(streams);
+        drop(replaced);
+        Some(sender)
     }
 
     /// Returns a meter for a message of `length` bytes, if this is a session between clusters.
@@ -123,6 +155,19 @@ pub(super) struct InflowEntry {
 }
 
 impl InflowEntry {
+    /// Returns the transfers of the stream's session, if they can move.
+    pub(super) fn transfers(&self) -> Option<&Arc<SessionTransfers>> {
+        self.inflow.transfers()
+    }
+
+    /// Takes the successor that the stream [expects](Inflow::expect_successor).
+    pub(super) fn take_successor(&self) -> Option<oneshot::Receiver<Box<DataReader>>> {
+        if !self.inflow.has_successors.load(Acquire) {
+            return None;
+        }
+        self.inflow.streams.lock()[self.key].successor.take()
+    }
+
     /// Notes that the stream's reader has begun.
     pub(super) fn claim(&mut self) {
         if !std::mem::replace(&mut self.is_claimed, true) {

@@ -20,6 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use super::{ClientSources, DownstreamPeer, Error, IngressSecurity, Workload};
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
+use crate::http::h2::SESSION_ALPN;
 use crate::http::h2::signals::MOVE_ALPN;
 use crate::lifecycle::drain::SessionDrain;
 use crate::lifecycle::moves::MoveOffers;
@@ -178,7 +179,8 @@ pub(crate) struct Listener {
 impl Listener {
     pub(crate) fn new(plane: &DataPlane, role: ListenerRole, trusted_proxies: Vec<IpNet>, port: u16) -> Self {
         let is_inbound = matches!(role, ListenerRole::Inbound(_));
-        let tls = is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[b"h2", MOVE_ALPN]));
+        let tls =
+            is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[SESSION_ALPN, b"h2", MOVE_ALPN]));
         let requests = role.security().map(|security| match security {
             IngressSecurity::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
             _ => ConnectionLimit::new(ListenerLimits::ingress_requests(plane.client_limits()), Gauge::default()),

@@ -16,12 +16,14 @@ use isthmus_model::decision::affinity::score;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::Selection;
+use isthmus_model::value::digest::Digest;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
 
 use super::InboundTarget;
 use crate::data_plane::DataPlane;
 use crate::http::fields::client_certificate;
+use crate::http::h2::successor::session_key;
 use crate::metrics::FailureReason;
 use crate::net::tcp::TcpStream;
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
@@ -157,6 +159,8 @@ pub(crate) struct PeerSession {
     pub(crate) selection: Option<Selection>,
     /// A hash of the peer's identity, by which overload protection tells clients apart.
     pub(crate) client_key: u64,
+    /// The secret that names the session, if its streams can move to other sessions.
+    pub(crate) key: Option<Digest>,
     /// The cached `X-Forwarded-Client-Cert` value for the application.
     client_certificate: OnceLock<HeaderValue>,
     last_pair: SessionPair,
@@ -167,7 +171,8 @@ pub(crate) struct PeerSession {
 impl PeerSession {
     /// Reads the peer and the service from an accepted TLS connection.
     pub(crate) fn authenticate(plane: &DataPlane, tls: &ServerConnection) -> Result<Self, SessionRefusal> {
-        if tls.alpn_protocol() != Some(b"h2") {
+        let key = session_key(tls);
+        if key.is_none() && tls.alpn_protocol() != Some(b"h2") {
             return Err(SessionRefusal::NotHttp2);
         }
         let peer = plane.identity().peer(tls).map(Arc::new).ok_or(SessionRefusal::NoIdentity)?;
@@ -180,7 +185,7 @@ impl PeerSession {
         let host = service.host();
         let client_key = score(peer.id(), ());
         let last_pair = SessionPair::default();
-        Ok(Self { peer, service, host, selection, client_key, client_certificate, last_pair, expired })
+        Ok(Self { peer, service, host, selection, client_key, key, client_certificate, last_pair, expired })
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.

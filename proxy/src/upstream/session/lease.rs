@@ -15,7 +15,7 @@ use super::super::stall::StallSignal;
 use super::super::streams::StreamGuard;
 use super::{ANSWER_POLL_INTERVAL, Session, SessionLiveness};
 use crate::http::Body;
-use crate::http::h2::client::Http2RequestError;
+use crate::http::h2::client::{Http2RequestError, Sender};
 use crate::observe::Observer;
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 
@@ -54,6 +54,10 @@ impl Lease {
     /// The liveness monitor of the session's peer.
     pub(crate) fn liveness(&self) -> &Arc<SessionLiveness> {
         &self.session.liveness
+    }
+
+    pub(super) fn sender(&self) -> Sender {
+        self.session.lock_sender().clone()
     }
 
     pub(super) fn is_congested(&self) -> bool {
@@ -147,7 +151,7 @@ impl Lease {
         request: Request<Body>,
         stall_signal: Option<&StallSignal>,
     ) -> impl Future<Output = Result<Response<Body>, SessionSendError>> + Send {
-        let sender = self.session.lock_sender().clone();
+        let sender = self.sender();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {

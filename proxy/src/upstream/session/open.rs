@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::liveness::SessionLiveness;
+use super::spread::TransferSpreader;
 use super::{PoolState, SessionPoolKey};
 use crate::http::h2::client::{Http2ClientConnection, Sender};
 use crate::http::h2::flow::SessionFlow;
@@ -72,7 +73,9 @@ impl Session {
             flow,
             fallback,
             migrator,
+            destination,
         } = opened;
+        let movable = sender.movable();
         let liveness = Arc::new(SessionLiveness::new(path));
         let session = Arc::new(Self {
             sender: Mutex::new(sender),
@@ -94,6 +97,12 @@ impl Session {
         let streams = session.streams.clone();
         let own = Arc::downgrade(&session);
         let moved = pool.metrics.sessions_moved.clone();
+        let spreader = movable.map(|movable| {
+            // The first ping may wait behind data already, so the handshake gives the link's own round trip.
+            round_trip.median().into_iter().for_each(|handshake| movable.transfers.record_round_trip(handshake));
+            let pool = Arc::downgrade(pool);
+            Arc::new(TransferSpreader { pool, session: own.clone(), movable, key: key.clone(), destination })
+        });
         let watching = OnWake::new(async move {
             let on_move = || {
                 moved.inc();
@@ -104,9 +113,13 @@ impl Session {
             let moving = async {
                 if let Some(moves) = migrator { OnWake::new(moves.run(on_move)).await } else { pending().await }
             };
+            let spreading = async {
+                if let Some(spreader) = spreader { OnWake::new(spreader.run()).await } else { pending().await }
+            };
             tokio::select! {
                 () = liveness.monitor_peer(pinger, round_trip, word, &streams) => {}
                 never = moving => match never {},
+                never = spreading => match never {},
             }
         });
         workers::spawn(drive_connection(

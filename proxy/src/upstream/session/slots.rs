@@ -42,7 +42,7 @@ impl SessionSlot {
         let streams = session.as_ref().map(|session| (session.stream_count(), session.streams_max()));
         let is_dedicated = may_spread
             && !matches!(streams, Some((0, _)))
-            && self.sessions.len() + self.dials.len() < SESSIONS_MAX
+            && !self.is_full()
             && self.last_long_stream.as_ref().is_some_and(|last| last.is_recent());
         let needs_dial = match streams {
             None => true,
@@ -51,6 +51,17 @@ impl SessionSlot {
             Some((streams, most)) => streams >= most - most / 4 && answering().count() < SESSIONS_MAX,
         };
         SessionChoice { session, needs_dial, is_dedicated }
+    }
+
+    /// Whether no further session may be dialed for a single stream.
+    pub(super) fn is_full(&self) -> bool {
+        self.sessions.len() + self.dials.len() >= SESSIONS_MAX
+    }
+
+    /// The number of running transfers that may still get a session. [`SESSIONS_USUAL`] are left to new requests.
+    pub(super) fn spare_sessions(&self) -> usize {
+        let used = self.sessions.iter().filter(|session| session.stream_count() > 0).count();
+        (SESSIONS_MAX - SESSIONS_USUAL).saturating_sub(used + self.dials.len())
     }
 
     /// Removes a finished dial, and adds its session. At the session limit, unresponsive sessions are evicted.

@@ -50,7 +50,7 @@ impl RawPeer {
                 Response::new(Body::empty())
             })
         };
-        tokio::spawn(serve(Box::new(near), kind, pending(), Arc::new(handle)));
+        tokio::spawn(serve(Box::new(near), kind, None, pending(), Arc::new(handle)));
         let mut client = Self(far);
         client.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
         client.send(&frame(SETTINGS, 0, 0, &[])).await;

@@ -1,0 +1,120 @@
+//! The outgoing data of an HTTP/2 stream.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::{Reason, SendStream};
+use http::HeaderMap;
+
+use super::flow::StreamMeter;
+use super::length::BodyLength;
+use super::queue::SendQueue;
+use super::successor::{StreamSlot, moved_trailers};
+use super::transfers::{SessionTransfers, TransferDirection, TransferId, TransferState};
+use super::window::Inflow;
+
+/// Sends the data of a stream, and its trailers.
+pub(super) struct DataWriter {
+    stream: SendStream<Bytes>,
+    queue: SendQueue,
+    /// Measures the stream. Only set on sessions between clusters.
+    meter: Option<StreamMeter>,
+    /// Set if the stream can move to another session.
+    session: Option<Arc<SessionTransfers>>,
+    transfer: TransferState,
+    _slot: Option<StreamSlot>,
+}
+
+impl DataWriter {
+    pub(super) fn new(
+        stream: SendStream<Bytes>,
+        inflow: &Inflow,
+        length: BodyLength,
+        meter: Option<StreamMeter>,
+    ) -> Self {
+        let session = inflow.transfers().filter(|_| length != BodyLength::Plain).cloned();
+        let transfer = if session.is_some() { TransferState::Small(0) } else { TransferState::Fixed };
+        let mut writer = Self { stream, queue: SendQueue::default(), meter, session, transfer, _slot: None };
+        if let BodyLength::Renamed(length) = length {
+            writer.list(Some(length));
+        }
+        writer
+    }
+
+    /// Creates the writer of a successor, which holds `slot` until it is dropped.
+    pub(super) fn successor(
+        stream: SendStream<Bytes>,
+        inflow: &Inflow,
+        meter: Option<StreamMeter>,
+        slot: StreamSlot,
+    ) -> Box<Self> {
+        Box::new(Self { _slot: Some(slot), ..Self::new(stream, inflow, BodyLength::Unknown, meter) })
+    }
+
+    fn list(&mut self, length: Option<u64>) {
+        if let Some(session) = &self.session {
+            let id = TransferId { direction: TransferDirection::Outgoing, stream: self.stream.stream_id().as_u32() };
+            self.transfer = session.list(id, length);
+        }
+    }
+
+    /// Ready when the queue has room. If the stream has got a successor, this ends it and goes on there.
+    pub(super) fn poll_queue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // A stream that was reset does not move, and reports its reset as usual.
+        if let Some(successor) = self.transfer.poll_successor(cx)
+            && self.stream.send_trailers(moved_trailers()).is_ok()
+        {
+            *self = *successor;
+        }
+        self.queue.poll_room(cx, self.chunk_max())
+    }
+
+    /// The most bytes that should be sent at once.
+    pub(super) fn chunk_max(&self) -> usize {
+        self.transfer.queue_max()
+    }
+
+    /// Reserves `wanted` bytes of flow-control capacity, and returns the capacity once there is any. `None` if the
+    /// stream is closed.
+    pub(super) fn poll_capacity(
+        &mut self,
+        cx: &mut Context<'_>,
+        wanted: usize,
+    ) -> Poll<Option<Result<usize, h2::Error>>> {
+        self.stream.reserve_capacity(wanted);
+        loop {
+            if let capacity @ 1.. = self.stream.capacity() {
+                return Poll::Ready(Some(Ok(capacity)));
+            }
+            match ready!(self.stream.poll_capacity(cx)) {
+                Some(Ok(_)) => {}
+                ended => return Poll::Ready(ended),
+            }
+        }
+    }
+
+    pub(super) fn send_data(&mut self, data: Bytes, is_last: bool) -> Result<(), h2::Error> {
+        self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
+        if is_last {
+            self.transfer = TransferState::Fixed;
+        } else if self.transfer.count_chunk(data.len()) {
+            self.list(None);
+        }
+        let data = if data.is_empty() && is_last { data } else { self.queue.count(data) };
+        self.stream.send_data(data, is_last)
+    }
+
+    pub(super) fn send_trailers(&mut self, trailers: HeaderMap) -> Result<(), h2::Error> {
+        self.transfer = TransferState::Fixed;
+        self.stream.send_trailers(trailers)
+    }
+
+    pub(super) fn send_reset(&mut self, reason: Reason) {
+        self.stream.send_reset(reason);
+    }
+
+    pub(super) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reason, h2::Error>> {
+        self.stream.poll_reset(cx)
+    }
+}
