@@ -11,6 +11,7 @@ mod data;
 pub(crate) mod flow;
 mod frames;
 mod length;
+mod pacing;
 pub(crate) mod ping;
 mod queue;
 pub(crate) mod server;

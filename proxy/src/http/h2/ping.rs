@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use h2::{Ping, PingPong};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -101,14 +102,16 @@ impl Pinger {
         move || (signs.write_count(), signs.activity_count())
     }
 
-    /// Waits until `usual` completes, or less if window tuning needs the next sample sooner.
+    /// Waits until `usual` completes, or less if window tuning or pacing needs the next ping sooner.
     pub(crate) async fn wait_for_next_ping(&mut self, usual: impl Future<Output = ()>) {
         let Some(tuning) = &mut self.tuning else { return usual.await };
         if tuning.is_busy {
             return sleep(BUSY_PING_INTERVAL).await;
         }
+        let needed = OptionFuture::from(tuning.inflow.transfers().map(|transfers| transfers.ping_needed.notified()));
         tokio::select! {
             () = usual => {}
+            Some(()) = needed => {}
             () = sleep(GROWN_PING_INTERVAL_MAX), if tuning.growth.is_active() => {}
             () = tuning.flow.long_stream_detected.notified() => tuning.last_sample = tuning.current_sample(),
         }

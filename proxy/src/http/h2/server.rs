@@ -2,7 +2,7 @@
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -43,7 +43,6 @@ use crate::workers;
 
 /// The open streams of one client's connection.
 struct ServerStreams {
-    open: AtomicUsize,
     /// The time since the last stream ended.
     waiting: IdleDeadline,
     inflow: Arc<Inflow>,
@@ -57,7 +56,7 @@ pub(super) struct OpenStreamGuard {
 
 impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
-        if self.streams.open.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.streams.inflow.served_streams.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.streams.waiting.begin();
         }
     }
@@ -70,11 +69,11 @@ impl ServerStreams {
         if let Some(successors) = successors {
             successors.register(&inflow);
         }
-        Arc::new(Self { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), inflow })
+        Arc::new(Self { waiting: IdleDeadline::new(), inflow })
     }
 
     fn add_stream(self: &Arc<Self>) -> OpenStreamGuard {
-        self.open.fetch_add(1, Ordering::AcqRel);
+        self.inflow.served_streams.fetch_add(1, Ordering::AcqRel);
         OpenStreamGuard { streams: self.clone(), _memory: OpenStream::begin() }
     }
 
@@ -86,7 +85,7 @@ impl ServerStreams {
         }
         loop {
             self.waiting.takes_too_long().await;
-            if self.open.load(Ordering::Acquire) == 0 {
+            if self.inflow.served_streams.load(Ordering::Acquire) == 0 {
                 return;
             }
             sleep(HEAD_WITHIN).await;

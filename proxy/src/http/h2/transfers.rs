@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::flow::{COUNTED_CHUNK_MIN, LONG_STREAM_BYTES};
+use super::pacing::ResponsePacer;
 use super::writer::DataWriter;
 
 /// The bytes after which a stream without a declared length is listed. Eight streams that share a lossy connection
@@ -85,6 +86,9 @@ pub(crate) struct SessionTransfers {
     pings: Mutex<PingTimes>,
     /// Notified when a transfer makes progress beside another.
     shared_progress: Notify,
+    pacer: Mutex<ResponsePacer>,
+    /// Notified when writers wait for the answer to a ping.
+    pub(super) ping_needed: Notify,
 }
 
 impl SessionTransfers {
@@ -95,6 +99,8 @@ impl SessionTransfers {
             outgoing: AtomicUsize::new(0),
             pings: Mutex::default(),
             shared_progress: Notify::new(),
+            pacer: Mutex::default(),
+            ping_needed: Notify::new(),
         })
     }
 
@@ -123,10 +129,12 @@ impl SessionTransfers {
 
     pub(super) fn record_ping(&self, sent: Instant) {
         self.pings.lock().unanswered_since = Some(sent);
+        self.pacer.lock().record_ping();
     }
 
     pub(crate) fn record_round_trip(&self, round_trip: Duration) {
         let mut pings = self.pings.lock();
+        self.pacer.lock().record_answer(round_trip.saturating_sub(pings.shortest.unwrap_or_default()));
         let shortest = pings.shortest.map_or(round_trip, |shortest| shortest.min(round_trip));
         *pings = PingTimes { shortest: Some(shortest), last: round_trip, unanswered_since: None };
     }
@@ -229,6 +237,22 @@ impl TransferState {
         }
     }
 
+    /// Ready if the session's [pacer](super::pacing) lets a response's transfer send.
+    pub(super) fn poll_pacer(&self, cx: &Context<'_>) -> Poll<()> {
+        let Self::Listed(entry) = self else { return Poll::Ready(()) };
+        let room = entry.session.pacer.lock().poll_room(entry.id.stream, cx);
+        if room.is_pending() {
+            entry.session.ping_needed.notify_one();
+        }
+        room
+    }
+
+    pub(super) fn record_paced(&self, len: usize) {
+        if let Self::Listed(entry) = self {
+            entry.session.pacer.lock().record_sent(len);
+        }
+    }
+
     /// Returns the successor of an outgoing transfer, or has the task woken when there is one.
     pub(super) fn poll_successor(&mut self, cx: &mut Context<'_>) -> Option<Box<DataWriter>> {
         let Self::Listed(entry) = self else { return None };
@@ -241,8 +265,13 @@ impl TransferState {
 impl Drop for TransferEntry {
     fn drop(&mut self) {
         self.session.listed.lock().remove(&self.id);
-        let is_outgoing = self.id.direction == TransferDirection::Outgoing;
-        self.session.outgoing.fetch_sub(usize::from(is_outgoing), Ordering::Relaxed);
+        if self.id.direction == TransferDirection::Outgoing {
+            // Under the lock, so that a transfer which begins meanwhile does not lose its waker.
+            let mut pacer = self.session.pacer.lock();
+            if self.session.outgoing.fetch_sub(1, Ordering::Relaxed) == 1 {
+                pacer.restart();
+            }
+        }
     }
 }
 

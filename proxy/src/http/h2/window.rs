@@ -49,6 +49,8 @@ pub(super) struct Inflow {
     connection_task: AtomicWaker,
     /// Whether any stream has expected a successor. Until then, the end of a stream takes no lock to look for one.
     has_successors: AtomicBool,
+    /// The number of open streams, on the server side.
+    pub(super) served_streams: AtomicUsize,
     /// The statistics of a session between clusters.
     pub(super) session: Option<Arc<SessionFlow>>,
 }
@@ -73,6 +75,7 @@ impl Inflow {
             growth: AtomicU32::new(0),
             connection_task: AtomicWaker::new(),
             has_successors: AtomicBool::new(false),
+            served_streams: AtomicUsize::new(0),
             session,
         })
     }

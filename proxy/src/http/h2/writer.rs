@@ -1,6 +1,7 @@
 //! The outgoing data of an HTTP/2 stream.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use super::flow::StreamMeter;
 use super::length::BodyLength;
 use super::queue::SendQueue;
 use super::successor::{StreamSlot, moved_trailers};
-use super::transfers::{SessionTransfers, TransferDirection, TransferId, TransferState};
+use super::transfers::{TransferDirection, TransferId, TransferState};
 use super::window::Inflow;
 
 /// Sends the data of a stream, and its trailers.
@@ -21,7 +22,7 @@ pub(super) struct DataWriter {
     /// Measures the stream. Only set on sessions between clusters.
     meter: Option<StreamMeter>,
     /// Set if the stream can move to another session.
-    session: Option<Arc<SessionTransfers>>,
+    session: Option<Arc<Inflow>>,
     transfer: TransferState,
     _slot: Option<StreamSlot>,
 }
@@ -29,11 +30,11 @@ pub(super) struct DataWriter {
 impl DataWriter {
     pub(super) fn new(
         stream: SendStream<Bytes>,
-        inflow: &Inflow,
+        inflow: &Arc<Inflow>,
         length: BodyLength,
         meter: Option<StreamMeter>,
     ) -> Self {
-        let session = inflow.transfers().filter(|_| length != BodyLength::Plain).cloned();
+        let session = (length != BodyLength::Plain && inflow.transfers().is_some()).then(|| inflow.clone());
         let transfer = if session.is_some() { TransferState::Small(0) } else { TransferState::Fixed };
         let mut writer = Self { stream, queue: SendQueue::default(), meter, session, transfer, _slot: None };
         if let BodyLength::Renamed(length) = length {
@@ -45,7 +46,7 @@ impl DataWriter {
     /// Creates the writer of a successor, which holds `slot` until it is dropped.
     pub(super) fn successor(
         stream: SendStream<Bytes>,
-        inflow: &Inflow,
+        inflow: &Arc<Inflow>,
         meter: Option<StreamMeter>,
         slot: StreamSlot,
     ) -> Box<Self> {
@@ -53,7 +54,7 @@ impl DataWriter {
     }
 
     fn list(&mut self, length: Option<u64>) {
-        if let Some(session) = &self.session {
+        if let Some(session) = self.session.as_ref().and_then(|inflow| inflow.transfers()) {
             let id = TransferId { direction: TransferDirection::Outgoing, stream: self.stream.stream_id().as_u32() };
             self.transfer = session.list(id, length);
         }
@@ -67,7 +68,15 @@ impl DataWriter {
         {
             *self = *successor;
         }
+        if self.is_paced() {
+            ready!(self.transfer.poll_pacer(cx));
+        }
         self.queue.poll_room(cx, self.chunk_max())
+    }
+
+    /// Whether this is a response beside other streams, which may turn out to be transfers too.
+    fn is_paced(&self) -> bool {
+        self.session.as_ref().is_some_and(|inflow| inflow.served_streams.load(Ordering::Relaxed) > 1)
     }
 
     /// The most bytes that should be sent at once.
@@ -96,6 +105,9 @@ impl DataWriter {
 
     pub(super) fn send_data(&mut self, data: Bytes, is_last: bool) -> Result<(), h2::Error> {
         self.meter.iter_mut().for_each(|meter| meter.count_chunk(data.len()));
+        if self.is_paced() {
+            self.transfer.record_paced(data.len());
+        }
         if is_last {
             self.transfer = TransferState::Fixed;
         } else if self.transfer.count_chunk(data.len()) {

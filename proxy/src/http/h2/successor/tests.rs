@@ -1,5 +1,5 @@
 use std::future::{pending, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 
 use http::header::CONTENT_LENGTH;
 use http_body::{Body as HttpBody, Frame};
@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 
 use super::TransferDirection::{Incoming, Outgoing};
 use super::*;
@@ -20,6 +21,7 @@ use crate::http::{Body, RequestBody};
 
 const CHUNK: usize = 128 * 1024;
 const LENGTH: u64 = 3 * CHUNK as u64;
+const GATEWAY_BUFFER: usize = 8 << 20;
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const STRANGER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/ratings";
 
@@ -31,13 +33,15 @@ type Received = (Request<RequestBody>, oneshot::Sender<Response<Body>>);
 struct TestSession {
     sender: Sender,
     requests: mpsc::UnboundedReceiver<Received>,
-    connection: JoinHandle<Result<(), h2::Error>>,
+    connection: JoinHandle<()>,
+    /// Makes the caller stop reading.
+    freeze: CancellationToken,
 }
 
 impl TestSession {
     async fn open(served: &Arc<ServedSessions>, key: u8, caller: &str) -> Self {
         let key = Digest([key; 32]);
-        let (near, far) = duplex(1 << 16);
+        let (near, far) = duplex(GATEWAY_BUFFER);
         let (received, requests) = mpsc::unbounded_channel();
         let handle: Handler = Arc::new(move |request| -> Answering {
             let (respond, response) = oneshot::channel();
@@ -48,7 +52,15 @@ impl TestSession {
         tokio::spawn(serve(Box::new(far), PeerKind::OtherCluster, Some(acceptor), pending(), handle));
         let server = ServerKind::OtherCluster(Arc::new(SessionFlow::default().with_key(Some(key))));
         let (sender, connection) = Sender::open(Box::new(near), server, |_| ()).await.expect("open");
-        Self { sender, requests, connection: tokio::spawn(connection.run()) }
+        let freeze = CancellationToken::new();
+        let frozen = freeze.clone();
+        let connection = tokio::spawn(async move {
+            let mut running = pin!(connection.run());
+            if frozen.run_until_cancelled(&mut running).await.is_none() {
+                pending().await
+            }
+        });
+        Self { sender, requests, connection, freeze }
     }
 
     /// Begins a message with `length`, and passes its first chunk.
@@ -221,4 +233,21 @@ async fn ended_session_is_forgotten() {
     session.connection.abort();
     sleep(Duration::from_millis(1)).await;
     assert!(served.0.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_waits_for_a_ping_only_beside_other_streams() {
+    for is_shared in [false, true] {
+        let mut session = TestSession::open(&Arc::default(), 1, CALLER).await;
+        let transfer = session.begin(Incoming, None).await;
+        let _other = if is_shared { Some(session.begin(Outgoing, None).await) } else { None };
+        session.freeze.cancel();
+
+        let mut taken = 0;
+        while transfer.source.capacity() > 0 {
+            transfer.send(1).await;
+            taken += CHUNK;
+        }
+        assert_eq!(taken < 512 << 10, is_shared, "{taken}");
+    }
 }
