@@ -1,7 +1,7 @@
 //! Measures throughput and fairness between two clusters, compared with plain TCP and a pair of Envoys on the same
 //! link. Needs root.
 //!
-//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a download beside
+//! `--bench wan -- 1 9` measures only these rows. Row 13 is the path through a relay, and row 14 a download beside
 //! waiting ones.
 
 #[path = "../peers/config.rs"]
@@ -43,8 +43,8 @@ const LOSSY: Conditions = Conditions { loss: 0.01, ..FAST };
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Load {
     Downloads(usize),
-    Upload,
-    Tunnel,
+    Uploads(usize),
+    Tunnels(usize),
 }
 
 /// One benchmark case: a link and its load. Lossy links use Reno; other links use the machine's congestion control.
@@ -57,30 +57,41 @@ struct Row {
     /// The maximum p50 latency of small requests during the load, as a multiple of plain TCP's. `None` if none are
     /// sent.
     p50_max: Option<f64>,
+    /// Whether the load is the first of its service, and is measured from its start.
+    is_first: bool,
 }
 
 const fn row(name: &'static str, line: Conditions, load: Load, throughput_min: f64, p50_max: Option<f64>) -> Row {
-    Row { name, line, load, throughput_min, p50_max }
+    Row { name, line, load, throughput_min, p50_max, is_first: false }
 }
 
-const ROWS: [Row; 9] = [
+/// A row for the first transfers of a service, which begin on one connection.
+const fn first_row(name: &'static str, load: Load) -> Row {
+    Row { is_first: true, ..row(name, LOSSY, load, 0.7, None) }
+}
+
+const ROWS: [Row; 12] = [
     row("one download; 300 Mbit/s, 80 ms", FAST, Load::Downloads(1), 0.85, None),
-    row("one upload; 300 Mbit/s, 80 ms", FAST, Load::Upload, 0.85, None),
-    row("one tunnel; 300 Mbit/s, 80 ms", FAST, Load::Tunnel, 0.85, None),
+    row("one upload; 300 Mbit/s, 80 ms", FAST, Load::Uploads(1), 0.85, None),
+    row("one tunnel; 300 Mbit/s, 80 ms", FAST, Load::Tunnels(1), 0.85, None),
     row("one download; 300 Mbit/s, 200 ms", FAR, Load::Downloads(1), 0.85, None),
-    row("one upload; 300 Mbit/s, 200 ms", FAR, Load::Upload, 0.85, None),
-    row("one tunnel; 300 Mbit/s, 200 ms", FAR, Load::Tunnel, 0.85, None),
+    row("one upload; 300 Mbit/s, 200 ms", FAR, Load::Uploads(1), 0.85, None),
+    row("one tunnel; 300 Mbit/s, 200 ms", FAR, Load::Tunnels(1), 0.85, None),
     row("eight downloads; 300 Mbit/s, 200 ms", FAR, Load::Downloads(8), 0.85, None),
     row("one download; 20 Mbit/s, 80 ms", NARROW, Load::Downloads(1), 0.85, Some(1.25)),
     row("eight downloads; 80 ms, 1 % loss", LOSSY, Load::Downloads(8), 0.7, Some(1.5)),
+    first_row("the first eight downloads; 80 ms, 1 % loss", Load::Downloads(8)),
+    first_row("the first eight uploads; 80 ms, 1 % loss", Load::Uploads(8)),
+    first_row("the first eight tunnels; 80 ms, 1 % loss", Load::Tunnels(8)),
 ];
 
 fn main() -> ExitCode {
     let binary = Path::new(isthmus_tests::harness::isthmus(env!("CARGO_BIN_EXE_isthmus")));
     let codes = [
         (1..=ROWS.len()).any(is_chosen).then(|| run_on_network("wan", Pair::enter(binary), wan)),
-        is_chosen(10).then(|| run_on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
-        is_chosen(11).then(|| run_on_network("wan, crowded", Pair::enter(binary), crowded::measure)),
+        is_chosen(ROWS.len() + 1)
+            .then(|| run_on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
+        is_chosen(ROWS.len() + 2).then(|| run_on_network("wan, crowded", Pair::enter(binary), crowded::measure)),
     ];
     codes.into_iter().flatten().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
 }
@@ -104,13 +115,12 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
         if row.line.loss > 0.0 {
             pair.wan.sysctl("net.ipv4.tcp_congestion_control=reno").map_err(io::Error::other)?;
         }
-        let port = if row.load == Load::Tunnel { Pair::TCP } else { Pair::HTTP };
+        let port = if matches!(row.load, Load::Tunnels(_)) { Pair::TCP } else { Pair::HTTP };
         let mut measured = Vec::new();
         for way in [Way::Direct, Way::Sidecars, Way::Gateways] {
             let route = pair.route(way, number, port).await;
-            if row.line.loss > 0.0 {
-                // Warm up with one download: a service gets a connection per stream only after it has had a long
-                // stream.
+            if row.line.loss > 0.0 && !row.is_first {
+                // After one long stream, each request of the service begins on a connection of its own.
                 block_in_place(|| route.transfer(Transfer::Download, 1, DRAIN_TIME, || ()))?;
             }
             measured.push(measure(&pair, route, row).await?);
@@ -137,12 +147,12 @@ async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Mea
     let host = route.host.clone();
     let measuring = move || {
         let (transfer, streams) = match row.load {
-            Load::Downloads(streams) => (Transfer::Download, streams),
-            Load::Tunnel => (Transfer::Download, 1),
-            Load::Upload => (Transfer::Upload(&application), 1),
+            Load::Downloads(streams) | Load::Tunnels(streams) => (Transfer::Download, streams),
+            Load::Uploads(streams) => (Transfer::Upload(&application), streams),
         };
         std::thread::sleep(DRAIN_TIME);
-        route.transfer(transfer, streams, WARM_UP, || {
+        let warm_up = if row.is_first { Duration::ZERO } else { WARM_UP };
+        route.transfer(transfer, streams, warm_up, || {
             if row.p50_max.is_none() {
                 std::thread::sleep(MEASURE_DURATION);
                 return Duration::ZERO;
