@@ -133,7 +133,7 @@ impl Http2BodyWriter {
             room?;
             if let Some((mut data, is_last)) = self.data.take() {
                 self.waiting.set(0);
-                let chunk = data.split_to(data.len().min(self.stream.chunk_max()));
+                let chunk = data.split_to(self.stream.chunk_len(data.len(), is_last));
                 let ends = is_last && data.is_empty();
                 self.stream.send_data(chunk, ends)?;
                 if ends {

@@ -227,6 +227,11 @@ impl TransferState {
         false
     }
 
+    /// Whether a further chunk of `len` bytes would make the stream a transfer.
+    pub(super) fn is_listed_by(&self, len: usize) -> bool {
+        matches!(self, Self::Small(bytes) if len >= COUNTED_CHUNK_MIN && bytes + len >= LISTED_AFTER_BYTES)
+    }
+
     /// The most bytes that an outgoing transfer should queue.
     pub(super) fn queue_max(&self) -> usize {
         match self {

@@ -71,7 +71,7 @@ impl Http2Tunnel {
         first: impl FnOnce(usize) -> Bytes,
     ) -> Poll<io::Result<usize>> {
         ready!(self.outgoing.poll_queue(cx));
-        let wanted = len.min(self.outgoing.chunk_max());
+        let wanted = self.outgoing.chunk_len(len, false);
         let Some(Ok(capacity)) = ready!(self.outgoing.poll_capacity(cx, wanted)) else {
             return Poll::Ready(Err(self.refusal(cx)));
         };

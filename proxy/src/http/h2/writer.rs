@@ -71,7 +71,7 @@ impl DataWriter {
         if self.is_paced() {
             ready!(self.transfer.poll_pacer(cx));
         }
-        self.queue.poll_room(cx, self.chunk_max())
+        self.queue.poll_room(cx, self.transfer.queue_max())
     }
 
     /// Whether this is a response beside other streams, which may turn out to be transfers too.
@@ -79,9 +79,13 @@ impl DataWriter {
         self.session.as_ref().is_some_and(|inflow| inflow.served_streams.load(Ordering::Relaxed) > 1)
     }
 
-    /// The most bytes that should be sent at once.
-    pub(super) fn chunk_max(&self) -> usize {
-        self.transfer.queue_max()
+    /// Returns how many of `available` bytes should be sent at once. A large first chunk is limited too, unless it
+    /// `is_last`.
+    pub(super) fn chunk_len(&mut self, available: usize, is_last: bool) -> usize {
+        if !is_last && self.transfer.is_listed_by(available) {
+            self.list(None);
+        }
+        available.min(self.transfer.queue_max())
     }
 
     /// Reserves `wanted` bytes of flow-control capacity, and returns the capacity once there is any. `None` if the
