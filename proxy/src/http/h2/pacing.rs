@@ -1,7 +1,7 @@
-//! Keeps the first bulk responses on a shared session out of its gateway's buffers, until they have had time to
+//! Keeps the first transfers on a shared session out of the buffers along its path, until they have had time to
 //! [move](super::successor).
 //!
-//! The gateway is close, so its kernel accepts megabytes at once, which a lossy link then carries for half a minute. No
+//! A nearby gateway's kernel accepts megabytes at once, which a lossy link then carries for half a minute. No
 //! stream can move before its queued data has arrived. So the data is sent in rounds, each of which ends with the answer
 //! to a ping. They double as TCP's slow start does, unless the link is slow.
 
@@ -17,7 +17,7 @@ const SLOW_ROUND_DELAY: Duration = Duration::from_millis(500);
 const ROUNDS_MAX: u32 = 6;
 
 /// The rounds of one session.
-pub(super) struct ResponsePacer {
+pub(super) struct TransferPacer {
     round_bytes: usize,
     /// The bytes that were sent in this round.
     sent: usize,
@@ -28,13 +28,13 @@ pub(super) struct ResponsePacer {
     waiting: BTreeMap<u32, Waker>,
 }
 
-impl Default for ResponsePacer {
+impl Default for TransferPacer {
     fn default() -> Self {
         Self { round_bytes: FIRST_ROUND_BYTES, sent: 0, rounds: 0, is_ping_behind: false, waiting: BTreeMap::new() }
     }
 }
 
-impl ResponsePacer {
+impl TransferPacer {
     /// Ready if `stream` may send. Otherwise a ping is needed.
     pub(super) fn poll_room(&mut self, stream: u32, cx: &Context<'_>) -> Poll<()> {
         if !self.is_round_full() {
@@ -87,7 +87,7 @@ mod tests {
     const UNLIMITED: usize = 10_000;
 
     /// Sends a round whose ping is late by `delay`, and returns its number of chunks.
-    fn round(pacer: &mut ResponsePacer, delay: Duration) -> usize {
+    fn round(pacer: &mut TransferPacer, delay: Duration) -> usize {
         let cx = Context::from_waker(Waker::noop());
         let mut chunks = 0;
         while chunks < UNLIMITED && pacer.poll_room(1, &cx).is_ready() {
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn rounds_double_on_a_fast_link_and_keep_their_size() {
-        let mut pacer = ResponsePacer::default();
+        let mut pacer = TransferPacer::default();
         assert_eq!([(); 7].map(|()| round(&mut pacer, Duration::ZERO)), [4, 8, 16, 32, 64, 128, UNLIMITED]);
         pacer.restart();
         assert_eq!(round(&mut pacer, Duration::ZERO), 256);
@@ -109,13 +109,13 @@ mod tests {
 
     #[test]
     fn rounds_stay_small_on_a_slow_link_and_end() {
-        let mut pacer = ResponsePacer::default();
+        let mut pacer = TransferPacer::default();
         assert_eq!([(); 7].map(|()| round(&mut pacer, SLOW_ROUND_DELAY)), [4, 4, 4, 4, 4, 4, UNLIMITED]);
     }
 
     #[test]
     fn ping_that_was_sent_before_the_data_ends_no_round() {
-        let mut pacer = ResponsePacer::default();
+        let mut pacer = TransferPacer::default();
         pacer.record_ping();
         pacer.record_sent(FIRST_ROUND_BYTES);
         pacer.record_answer(Duration::ZERO);

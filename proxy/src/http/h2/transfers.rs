@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::flow::{COUNTED_CHUNK_MIN, LONG_STREAM_BYTES};
-use super::pacing::ResponsePacer;
+use super::pacing::TransferPacer;
 use super::writer::DataWriter;
 
 /// The bytes after which a stream without a declared length is listed. Eight streams that share a lossy connection
@@ -86,7 +86,7 @@ pub(crate) struct SessionTransfers {
     pings: Mutex<PingTimes>,
     /// Notified when a transfer makes progress beside another.
     shared_progress: Notify,
-    pacer: Mutex<ResponsePacer>,
+    pacer: Mutex<TransferPacer>,
     /// Notified when writers wait for the answer to a ping.
     pub(super) ping_needed: Notify,
 }
@@ -232,17 +232,22 @@ impl TransferState {
         matches!(self, Self::Small(bytes) if len >= COUNTED_CHUNK_MIN && bytes + len >= LISTED_AFTER_BYTES)
     }
 
+    /// Whether this outgoing transfer shares its session with another.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self, Self::Listed(entry) if entry.session.outgoing.load(Ordering::Relaxed) > 1)
+    }
+
     /// The most bytes that an outgoing transfer should queue.
     pub(super) fn queue_max(&self) -> usize {
         match self {
-            Self::Listed(entry) if entry.session.outgoing.load(Ordering::Relaxed) > 1 => {
+            Self::Listed(entry) if self.is_shared() => {
                 usize::try_from((entry.bytes / SHARED_QUEUE_PARTS).max(SHARED_QUEUE_MIN)).unwrap_or(usize::MAX)
             }
             _ => usize::MAX,
         }
     }
 
-    /// Ready if the session's [pacer](super::pacing) lets a response's transfer send.
+    /// Ready if the session's [pacer](super::pacing) lets the transfer send.
     pub(super) fn poll_pacer(&self, cx: &Context<'_>) -> Poll<()> {
         let Self::Listed(entry) = self else { return Poll::Ready(()) };
         let room = entry.session.pacer.lock().poll_room(entry.id.stream, cx);

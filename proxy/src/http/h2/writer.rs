@@ -74,9 +74,10 @@ impl DataWriter {
         self.queue.poll_room(cx, self.transfer.queue_max())
     }
 
-    /// Whether this is a response beside other streams, which may turn out to be transfers too.
+    /// Whether this is a transfer beside others, or a response beside streams that may turn out to be transfers.
     fn is_paced(&self) -> bool {
-        self.session.as_ref().is_some_and(|inflow| inflow.served_streams.load(Ordering::Relaxed) > 1)
+        self.transfer.is_shared()
+            || self.session.as_ref().is_some_and(|inflow| inflow.served_streams.load(Ordering::Relaxed) > 1)
     }
 
     /// Returns how many of `available` bytes should be sent at once. A large first chunk is limited too, unless it
