@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::RecvStream;
 use h2::client::SendRequest;
 use h2::server::SendResponse;
+use h2::{RecvStream, SendStream};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::value::digest::Digest;
@@ -139,11 +139,12 @@ impl MovableSession {
         slot: StreamSlot,
     ) -> Option<MoveOutcome> {
         let (response, outgoing) = requests.send_request(self.request(Method::POST, stream)?, false).ok()?;
-        let status = timeout(ACCEPT_TIMEOUT, response).await.ok()?.ok()?.status();
-        if status != StatusCode::OK {
-            return Some(MoveOutcome::of_refusal(status));
+        let response = timeout(ACCEPT_TIMEOUT, response).await.ok()?.ok()?;
+        if response.status() != StatusCode::OK {
+            return Some(MoveOutcome::of_refusal(response.status()));
         }
-        let successor = DataWriter::successor(outgoing, inflow, inflow.meter(Some(LONG_STREAM_BYTES)), slot);
+        let meter = inflow.meter(Some(LONG_STREAM_BYTES));
+        let successor = DataWriter::successor(outgoing, inflow, meter, slot, Some(response.into_body()));
         self.transfers.take_writer(stream)?.send(successor).ok()?;
         Some(MoveOutcome::Moved)
     }
@@ -151,6 +152,16 @@ impl MovableSession {
     fn request(&self, method: Method, stream: u32) -> Option<Request<()>> {
         let predecessor = format!("{} {stream}", self.transfers.key);
         Request::builder().method(method).uri(Uri::from_static(TARGET)).header(PREDECESSOR, predecessor).body(()).ok()
+    }
+}
+
+/// The response of an upload's successor. It ends with the upload's reader, and the caller keeps the session until then.
+struct UploadReceipt(SendStream<Bytes>);
+
+impl Drop for UploadReceipt {
+    fn drop(&mut self) {
+        // Fails if the stream was reset, which the caller knows.
+        let _ = self.0.send_data(Bytes::new(), true);
     }
 }
 
@@ -191,17 +202,21 @@ impl SuccessorAcceptor {
         let status = match self.find_predecessor(request.headers()) {
             None => StatusCode::MISDIRECTED_REQUEST,
             Some((session, stream)) if request.method() == Method::POST => match session.expect_successor(stream) {
-                Some(reader) => match reader.send(DataReader::successor(request.into_body(), inflow, slot)) {
-                    Ok(()) => StatusCode::OK,
-                    Err(_) => StatusCode::GONE,
-                },
+                Some(reader) => {
+                    if let Ok(response) = respond.send_response(Response::new(()), false) {
+                        let slot = Arc::new((UploadReceipt(response), slot));
+                        // If the reader has ended meanwhile, this resets the successor.
+                        drop(reader.send(DataReader::successor(request.into_body(), inflow, slot)));
+                    }
+                    return;
+                }
                 None => StatusCode::TOO_EARLY,
             },
             Some((session, stream)) => match session.transfers().and_then(|all| all.take_writer(stream)) {
                 Some(writer) => {
                     if let Ok(outgoing) = respond.send_response(Response::new(()), false) {
                         // If the writer has ended meanwhile, this resets the successor.
-                        drop(writer.send(DataWriter::successor(outgoing, inflow, None, slot)));
+                        drop(writer.send(DataWriter::successor(outgoing, inflow, None, slot, None)));
                     }
                     return;
                 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use h2::{Reason, SendStream};
+use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 
 use super::flow::StreamMeter;
@@ -24,7 +24,9 @@ pub(super) struct DataWriter {
     /// Set if the stream can move to another session.
     session: Option<Arc<Inflow>>,
     transfer: TransferState,
-    _slot: Option<StreamSlot>,
+    slot: Option<StreamSlot>,
+    /// The response of an upload's successor, which ends when the peer has read the upload.
+    receipt: Option<RecvStream>,
 }
 
 impl DataWriter {
@@ -36,21 +38,23 @@ impl DataWriter {
     ) -> Self {
         let session = (length != BodyLength::Plain && inflow.transfers().is_some()).then(|| inflow.clone());
         let transfer = if session.is_some() { TransferState::Small(0) } else { TransferState::Fixed };
-        let mut writer = Self { stream, queue: SendQueue::default(), meter, session, transfer, _slot: None };
+        let mut writer =
+            Self { stream, queue: SendQueue::default(), meter, session, transfer, slot: None, receipt: None };
         if let BodyLength::Renamed(length) = length {
             writer.list(Some(length));
         }
         writer
     }
 
-    /// Creates the writer of a successor, which holds `slot` until it is dropped.
+    /// Creates the writer of a successor, which holds `slot` until it is dropped and any `receipt` has ended.
     pub(super) fn successor(
         stream: SendStream<Bytes>,
         inflow: &Arc<Inflow>,
         meter: Option<StreamMeter>,
         slot: StreamSlot,
+        receipt: Option<RecvStream>,
     ) -> Box<Self> {
-        Box::new(Self { _slot: Some(slot), ..Self::new(stream, inflow, BodyLength::Unknown, meter) })
+        Box::new(Self { slot: Some(slot), receipt, ..Self::new(stream, inflow, BodyLength::Unknown, meter) })
     }
 
     fn list(&mut self, length: Option<u64>) {
@@ -64,12 +68,13 @@ impl DataWriter {
     pub(super) fn poll_queue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // A stream that was reset does not move, and reports its reset as usual.
         if let Some(successor) = self.transfer.poll_successor(cx)
-            && self.stream.send_trailers(moved_trailers()).is_ok()
+            && self.send_trailers(moved_trailers()).is_ok()
         {
             *self = *successor;
         }
-        if self.is_paced() {
-            ready!(self.transfer.poll_pacer(cx));
+        // No further round begins on a connection that has failed.
+        if self.is_paced() && self.transfer.poll_pacer(cx).is_pending() && self.stream.poll_reset(cx).is_pending() {
+            return Poll::Pending;
         }
         self.queue.poll_room(cx, self.transfer.queue_max())
     }
@@ -114,7 +119,7 @@ impl DataWriter {
             self.transfer.record_paced(data.len());
         }
         if is_last {
-            self.transfer = TransferState::Fixed;
+            self.finish();
         } else if self.transfer.count_chunk(data.len()) {
             self.list(None);
         }
@@ -123,8 +128,20 @@ impl DataWriter {
     }
 
     pub(super) fn send_trailers(&mut self, trailers: HeaderMap) -> Result<(), h2::Error> {
-        self.transfer = TransferState::Fixed;
+        self.finish();
         self.stream.send_trailers(trailers)
+    }
+
+    /// Notes the end of the data. A successor keeps its session open until the peer has read it: a closed socket would
+    /// answer the peer's next frame with a TCP reset, which discards the data that is still on its way.
+    fn finish(&mut self) {
+        self.transfer = TransferState::Fixed;
+        let Some(mut receipt) = self.receipt.take() else { return };
+        let slot = self.slot.clone();
+        tokio::spawn(async move {
+            receipt.data().await;
+            drop(slot);
+        });
     }
 
     pub(super) fn send_reset(&mut self, reason: Reason) {

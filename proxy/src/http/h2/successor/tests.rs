@@ -251,3 +251,38 @@ async fn response_waits_for_a_ping_only_beside_other_streams() {
         assert_eq!(taken < 512 << 10, is_shared, "{taken}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn response_that_waits_for_a_ping_ends_with_its_session() {
+    let mut session = TestSession::open(&Arc::default(), 1, CALLER).await;
+    let transfer = session.begin(Incoming, None).await;
+    let _other = session.begin(Outgoing, None).await;
+    session.freeze.cancel();
+    while transfer.source.capacity() > 0 {
+        transfer.send(1).await;
+    }
+
+    session.connection.abort();
+    timeout(Duration::from_secs(1), transfer.source.closed()).await.expect("the response is dropped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn moved_upload_holds_its_session_until_the_peer_has_read_it() {
+    let served = Arc::default();
+    let mut old = TestSession::open(&served, 1, CALLER).await;
+    let new = TestSession::open(&served, 2, CALLER).await;
+    let mut transfer = old.begin(Outgoing, None).await;
+    let slot = Arc::new(());
+    let movable = old.sender.movable().expect("it has a key");
+    assert_eq!(movable.move_transfer(transfer.id, new.sender.clone(), slot.clone()).await, MoveOutcome::Moved);
+
+    transfer.send(1).await;
+    transfer.source = mpsc::channel(1).0;
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(Arc::strong_count(&slot), 2, "the upload is written, and not read");
+
+    transfer.expect(1).await;
+    assert!(error_of(transfer.sink).await.is_none());
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(Arc::strong_count(&slot), 1);
+}
