@@ -105,10 +105,13 @@ impl Pinger {
     /// Waits until `usual` completes, or less if window tuning or pacing needs the next ping sooner.
     pub(crate) async fn wait_for_next_ping(&mut self, usual: impl Future<Output = ()>) {
         let Some(tuning) = &mut self.tuning else { return usual.await };
-        if tuning.is_busy {
-            return sleep(BUSY_PING_INTERVAL).await;
-        }
         let needed = OptionFuture::from(tuning.inflow.transfers().map(|transfers| transfers.ping_needed.notified()));
+        if tuning.is_busy {
+            return tokio::select! {
+                () = sleep(BUSY_PING_INTERVAL) => {}
+                Some(()) = needed => {}
+            };
+        }
         tokio::select! {
             () = usual => {}
             Some(()) = needed => {}

@@ -87,7 +87,7 @@ pub(crate) struct SessionTransfers {
     /// Notified when a transfer makes progress beside another.
     shared_progress: Notify,
     pacer: Mutex<TransferPacer>,
-    /// Notified when writers wait for the answer to a ping.
+    /// Notified when writers wait for a ping.
     pub(super) ping_needed: Notify,
 }
 
