@@ -282,7 +282,7 @@ impl Service<'_> {
         self.manifest_with(self.name, "")
     }
 
-    /// The same with this service account, and further fields of the endpoint.
+    /// Returns the manifest with this service account, and with further fields of the endpoint.
     fn manifest_with(&self, account: &str, fields: &str) -> String {
         let Self { name, address, .. } = self;
         let ports: Vec<String> =

@@ -117,7 +117,7 @@ impl MovableSession {
         inflow: &Arc<Inflow>,
         slot: StreamSlot,
     ) -> Option<MoveOutcome> {
-        // The reader is told first, because the old stream's trailer may overtake the response.
+        // Register the successor before the request is sent: the old stream's trailer may arrive before the response.
         let mut reader = self.inflow.expect_successor(stream)?;
         let (response, _) = requests.send_request(self.request(Method::GET, stream)?, true).ok()?;
         let response = tokio::select! {
