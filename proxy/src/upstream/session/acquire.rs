@@ -111,7 +111,11 @@ impl SessionPool {
     /// request.
     fn lease_or_dial(&self, callee: SessionTarget<'_>, may_spread: bool) -> Result<Pooled, DialError> {
         let mut slots = self.0.slots.lock();
-        let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
+        let key = callee.slot_key();
+        let slot = match slots.get_mut(&key) {
+            Some(slot) => slot,
+            None => slots.get_or_insert(&key).ok_or(DialError::PoolFull)?,
+        };
         slot.sessions.retain(|session| self.is_usable(session, callee));
         let SessionChoice { session, needs_dial, is_dedicated } = slot.choose_session(may_spread);
         let has_others = session.is_some();
