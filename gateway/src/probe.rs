@@ -24,7 +24,7 @@ use isthmus_runtime::grid::sleep_about;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// The pause between rounds of probes.
+/// The period of the rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a probe. Connecting within a cluster takes a millisecond; a host without power never answers.
 const TIMEOUT: Duration = Duration::from_millis(500);

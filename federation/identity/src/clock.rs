@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use isthmus_runtime::grid::sleep_about;
 use tokio::sync::Notify;
 
 /// How often the clocks are compared.
@@ -34,7 +35,7 @@ pub fn now() -> SystemTime {
 pub async fn watch() {
     let mut last = (Instant::now(), SystemTime::now());
     loop {
-        tokio::time::sleep(COMPARE_EVERY).await;
+        sleep_about(COMPARE_EVERY).await;
         let expected = last.1 + last.0.elapsed();
         last = (Instant::now(), SystemTime::now());
         if last.1.duration_since(expected).unwrap_or_else(|behind| behind.duration()) >= STEP_MIN {

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, Timeout, sleep_until, timeout_at};
 
 /// The distance between the grid's points: one slot on the second level of tokio's timer wheel. A timer within such a
 /// slot wakes the runtime twice, at the slot's beginning and at its own time.
@@ -18,14 +18,26 @@ pub fn set_grid_origin(origin: Instant) {
     ORIGIN.set(Some(origin));
 }
 
-/// Sleeps for `duration`, give or take 32 ms, until a point of the grid. Without a grid, as in simulations that have to
-/// be repeatable, the duration is exact.
-pub fn sleep_about(duration: Duration) -> Sleep {
-    let Some(origin) = ORIGIN.get() else { return sleep(duration) };
-    let now = origin.elapsed().as_millis();
-    let nearest = (now + duration.as_millis() + STEP_MILLIS / 2) / STEP_MILLIS;
-    let point = nearest.max(now / STEP_MILLIS + 1);
-    sleep_until(origin + Duration::from_nanos_u128(point * STEP_MILLIS * 1_000_000))
+/// Pauses a loop that repeats about every `period`. The period is rounded to the grid, and the pause ends at a multiple
+/// of it, so loops of 250 ms and 500 ms wake together. One pause lasts from half to one and a half rounded periods.
+/// Without a grid, as in simulations that have to be repeatable, the pause is exact.
+pub fn sleep_about(period: Duration) -> Sleep {
+    sleep_until(end_of_pause(period))
+}
+
+/// As [`sleep_about`], for a loop that also wakes when `event` completes.
+pub fn timeout_about<F: IntoFuture>(period: Duration, event: F) -> Timeout<F::IntoFuture> {
+    timeout_at(end_of_pause(period), event)
+}
+
+fn end_of_pause(period: Duration) -> Instant {
+    let Some(origin) = ORIGIN.get() else { return Instant::now() + period };
+    let steps = ((period.as_millis() + STEP_MILLIS / 2) / STEP_MILLIS).max(1);
+    let period_millis = steps * STEP_MILLIS;
+
+    let earliest = origin.elapsed().as_millis() + period_millis / 2;
+    let end_millis = earliest.next_multiple_of(period_millis);
+    origin + Duration::from_nanos_u128(end_millis * 1_000_000)
 }
 
 #[cfg(test)]
@@ -33,13 +45,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn sleep_ends_at_the_nearest_later_point_of_the_grid() {
+    async fn sleep_ends_at_a_multiple_of_its_rounded_period() {
         let origin = Instant::now();
         sleep_about(Duration::from_millis(10)).await;
         assert_eq!(origin.elapsed().as_millis(), 10, "there is no grid yet");
 
         set_grid_origin(origin);
-        for (millis, ends_at) in [(50, 64), (0, 128), (100, 256), (1_000, 1_280), (400, 1_664)] {
+        for (millis, ends_at) in [(50, 64), (0, 128), (250, 256), (250, 512), (100, 640), (1_000, 2_048)] {
             sleep_about(Duration::from_millis(millis)).await;
             assert_eq!(origin.elapsed().as_millis(), ends_at, "{millis}");
         }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::departure::DENIED_BY_ITSELF_MAX;
-use isthmus_runtime::grid::sleep_about;
+use isthmus_runtime::grid::{sleep_about, timeout_about};
 use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::context::NodeContext;
 use crate::member::data_dir::{DataDir, NodeFile};
@@ -178,6 +178,6 @@ pub(super) async fn propose_addresses(context: Arc<NodeContext>, proposer: Propo
                 Err(error) => tracing::warn!(%error, "committing this gateway's address failed; retrying"),
             }
         }
-        let _ = timeout(CHECK_INTERVAL, registry.changed()).await;
+        let _ = timeout_about(CHECK_INTERVAL, registry.changed()).await;
     }
 }

@@ -10,8 +10,9 @@ use isthmus_model::decision::paths::GatewayPath;
 use isthmus_model::health::{PeerHealth, PeerTable};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
+use isthmus_runtime::grid::timeout_about;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{PathTable, PeerPaths};
 
@@ -44,7 +45,7 @@ pub(crate) async fn confirm_pending_roles(
                     sleep(POLL_INTERVAL).await;
                 }
             }
-            None => drop(timeout(POLL_INTERVAL, peers.changed()).await),
+            None => drop(timeout_about(POLL_INTERVAL, peers.changed()).await),
         }
     }
 }

@@ -19,10 +19,11 @@ use isthmus_model::value::freshness::CatalogFreshness;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
+use isthmus_runtime::grid::timeout_about;
 use isthmus_wire::health::{self, ExportedHealth, summary};
 use isthmus_wire::peer::{Activity, HealthUpdate};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::live::Live;
 use crate::paths::Watchers;
@@ -112,7 +113,7 @@ impl HealthReporter {
         let (publish, report) = watch::channel(Arc::new(self.next_report(None, &mut last)));
         tokio::spawn(async move {
             // Also wake on a timer, because activity and drain progress change without a new view.
-            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(FAST_HEARTBEAT, self.view.changed()).await
+            while let waited @ (Ok(Ok(())) | Err(_)) = timeout_about(FAST_HEARTBEAT, self.view.changed()).await
                 && !publish.is_closed()
             {
                 let known = publish.borrow().clone();
