@@ -25,7 +25,7 @@ use isthmus_model::registry::declaration::Declaration;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
-use isthmus_settings::registry::{GatewayName, JoinTimeouts, Timing, Voting};
+use isthmus_settings::registry::{GatewayName, JoinTimeouts, Voting};
 use isthmus_tests::wan::{Accepted, MachineId};
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -227,7 +227,7 @@ impl Host {
             None => SimulatedDisk::default(),
         };
         let options = ReplicaOptions {
-            timing: Timing::default(),
+            timing: self.setting.timing,
             voting: VOTING,
             clocks: self.clocks(),
             connect: self.connector(),

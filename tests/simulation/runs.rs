@@ -6,6 +6,7 @@ use std::time::Duration;
 use isthmus_federation::status::Role;
 use isthmus_model::registry::command::Command;
 use isthmus_model::service::{Export, ServiceSettings};
+use isthmus_settings::registry::Timing;
 use isthmus_tests::wan::{Fault as Lane, Shape};
 use tokio::time::Instant;
 
@@ -123,6 +124,25 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
 }
 
 #[test]
+fn idle_leader_with_short_timeouts_is_never_stale() {
+    simulate(8, async |world| {
+        let [heartbeat, election_min, election_max] = [40, 120, 240].map(Duration::from_millis);
+        world.setting.timing = Timing { heartbeat, election_min, election_max };
+        world.found(3).await;
+        // Timeouts grow with the round trips, until those of the short links have been measured.
+        for (from, to) in [(0, 1), (0, 2), (1, 2)] {
+            world.setting.wan.shape(from, to, Shape::default());
+            world.setting.wan.shape(to, from, Shape::default());
+        }
+        tokio::time::sleep(Duration::from_secs(20)).await;
+
+        let mut status = world.handle(0).status();
+        let is_disturbed = status.wait_for(|status| status.role != Role::Leader || status.stale_since.is_some());
+        assert!(tokio::time::timeout(Duration::from_secs(20), is_disturbed).await.is_err());
+    });
+}
+
+#[test]
 fn gateway_restarts_after_power_loss_at_any_point_of_catching_up() {
     simulate(6, async |world| {
         world.found(3).await;
@@ -153,6 +173,8 @@ fn leader_partitioned_during_writes_accepts_writes_when_reelected() {
         world.found(3).await;
         let mut status = world.handle(0).status();
         drop(status.wait_for(|status| status.voters.len() == 3).await.expect("it runs"));
+        // The status lists the voters of a joint configuration too, in which no election succeeds without gateway 0.
+        tokio::time::sleep(Duration::from_secs(2)).await;
         for other in 1..3 {
             world.setting.wan.fault(0, other, Lane::Blackhole);
             world.setting.wan.fault(other, 0, Lane::Blackhole);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_identity::clock;
+use isthmus_settings::registry::Timing;
 use isthmus_tests::wan::VirtualWan;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -67,6 +68,8 @@ pub(crate) struct Setting {
     pub(crate) wan: VirtualWan,
     pub(crate) noon: Noon,
     pub(crate) events: EventLog,
+    /// Raft's timeouts.
+    pub(crate) timing: Timing,
     /// Entries after which registries' logs are compacted.
     pub(crate) entries_per_snapshot: NonZeroU64,
     /// Whether gateways renew their certificates, and apply their registry's trusted roots and denied keys.
@@ -86,6 +89,7 @@ impl Setting {
             wan,
             noon,
             events: EventLog::begin(noon),
+            timing: Timing::default(),
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
             follows_trust: false,
             records_history: true,

@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
-use isthmus_runtime::grid::sleep_about;
+use isthmus_runtime::grid::{sleep_about, timeout_about};
 use isthmus_settings::registry::Timing;
 use openraft::AsyncRuntime;
 use rand::Rng;
@@ -94,15 +94,34 @@ impl Election {
                     } else {
                         let promoted =
                             state.wait_for(|state| state.membership_config.voter_ids().any(|voter| voter == own));
-                        let _ = tokio::time::timeout(LEARNER_TICK_INTERVAL, promoted).await;
+                        let _ = timeout_about(LEARNER_TICK_INTERVAL, promoted).await;
                     }
                 }
-                sleep_about(LOOK_INTERVAL).await;
+                if voters.contains(&own) && self.is_settled() {
+                    tokio::select! {
+                        () = sleep_about(self.settled_tick()) => {}
+                        // The role, the vote or the membership has changed, perhaps during the tick.
+                        Ok(()) = state.changed() => {}
+                    }
+                } else {
+                    sleep_about(LOOK_INTERVAL).await;
+                }
             }
         };
         shutdown.run_until_cancelled(async { tokio::join!(every_round, self.send_heartbeats()) }).await;
         // Stop heartbeats, so that no follower waits for a leader that is shutting down.
         self.set_heartbeats_enabled(false);
+    }
+
+    /// The tick while no timeout is near. It delays a leader's fall into silence by half a heartbeat at most.
+    fn settled_tick(&self) -> Duration {
+        LOOK_INTERVAL.max(self.pace.configured_timing().heartbeat / 2)
+    }
+
+    /// Whether heartbeats are enabled, and the election timeout is two settled ticks away at least.
+    fn is_settled(&self) -> bool {
+        let silence = self.last_heard().elapsed() + 2 * self.settled_tick();
+        !self.suspension.is_set() && silence < self.pace.effective_timing().election_min
     }
 
     async fn tick_as_leader(&self, leading: &mut Leading, own: NodeId, voters: &BTreeSet<NodeId>) {

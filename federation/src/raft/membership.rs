@@ -44,6 +44,10 @@ const CATCH_UP_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 const UNKNOWN_DISTANCE: Duration = Duration::MAX;
 /// Polling interval while the registry does not change: replication progress has no event of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// That interval once a leader has needed no step for [`SETTLED_AFTER`]. The next step then follows from a change of the
+/// registry, a resignation, a timeout of seconds, or a learner that has been catching up for longer.
+const SETTLED_LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -355,11 +359,13 @@ pub(crate) async fn reconcile_membership(
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
     let mut changed_at = Instant::now();
+    let mut unsettled_at = Instant::now();
     loop {
         if !state.borrow().state.is_leader() {
             local.clocks.record_leading(false);
             // Fails only when the replica has stopped, which its status reports.
             let _ = shutdown.run_until_cancelled(state.wait_for(|state| state.state.is_leader())).await;
+            unsettled_at = Instant::now();
         }
         let step = {
             let metrics = metrics.borrow().clone();
@@ -383,6 +389,9 @@ pub(crate) async fn reconcile_membership(
                 },
             )
         };
+        if step.is_some() {
+            unsettled_at = Instant::now();
+        }
         if let Some(step) = step
             && is_ready_for(&step, &local, &dialer, response_window).await
         {
@@ -404,9 +413,12 @@ pub(crate) async fn reconcile_membership(
                 failed = Some(about);
             }
         }
+
+        let interval = if unsettled_at.elapsed() < SETTLED_AFTER { LOOK_INTERVAL } else { SETTLED_LOOK_INTERVAL };
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = sleep_about(LOOK_INTERVAL) => {}
+            () = sleep_about(interval) => {}
+            () = local.resignations.wait_for_new() => unsettled_at = Instant::now(),
             changed = registry.changed() => if changed.is_err() { return },
         }
     }

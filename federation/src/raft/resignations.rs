@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// How long a resignation stays valid unless it is repeated. By then, the leader has detected that a stopped gateway is
@@ -25,13 +26,21 @@ pub(crate) enum Resignation {
 #[derive(Clone, Default)]
 pub(crate) struct Resignations {
     recorded: Arc<Mutex<BTreeMap<(Resignation, NodeId), Instant>>>,
+    added: Arc<Notify>,
 }
 
 impl Resignations {
     pub(crate) fn record(&self, why: Resignation, node: NodeId) {
         let mut all = self.recorded.lock();
         all.retain(|_, at| at.elapsed() < RESIGNATION_TTL);
-        all.insert((why, node), Instant::now());
+        if all.insert((why, node), Instant::now()).is_none() {
+            self.added.notify_one();
+        }
+    }
+
+    /// Waits for a new resignation. Only one task may wait.
+    pub(super) async fn wait_for_new(&self) {
+        self.added.notified().await;
     }
 
     pub(crate) fn resigned_gateways(&self, why: Resignation) -> BTreeSet<NodeId> {

@@ -17,7 +17,7 @@ use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::clocks::Clocks;
@@ -29,8 +29,10 @@ use crate::rpc::caller::CallerState;
 use crate::rpc::peer::RaftPeer;
 use crate::rpc::timers::QUIET_HEARTBEAT;
 
-/// How often the status is sampled. Staleness grows with time, not with events.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two samples of the status. Staleness grows with time, not with events.
+const INTERVAL_MAX: Duration = Duration::from_millis(250);
+/// The time between two samples while Raft's state changes.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// This replica's Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,31 +142,29 @@ pub(crate) async fn publish_status(
     shutdown: CancellationToken,
 ) {
     let StatusSources { raft, quorum, growth, clocks, lineage, pace } = sources;
-    let metrics = raft.metrics();
+    let mut changes = raft.metrics();
+    // A leader falls silent when its last recorded acknowledgement is a few heartbeats old, so each one is recorded.
+    let interval = INTERVAL_MAX.min(pace.configured_timing().heartbeat / 2);
     let mut stopped = false;
     loop {
-        let now = clocks.local_time();
-        let current = {
-            let metrics = metrics.borrow().clone();
-            if let Err(error) = &metrics.running_state
-                && !stopped
-            {
-                stopped = true;
-                tracing::error!(%error, "the registry's replica stopped; traffic goes on with what is agreed. \
-                    It resumes when the disk under the data directory works and has space");
-            }
-            growth.record_last_index(metrics.last_log_index.unwrap_or(0));
-            if let Some(millis) = metrics.millis_since_quorum_ack.filter(|_| metrics.state.is_leader()) {
-                quorum.record_age(Duration::from_millis(millis));
-            } else if quorum.is_paused() {
-                quorum.record_age(Duration::ZERO);
-            }
-            status(
-                &metrics,
-                stale_since(quorum.time_unacknowledged(), pace.effective_timing().election_max, now),
-                &lineage,
-            )
-        };
+        let metrics = changes.borrow().clone();
+        if let Err(error) = &metrics.running_state
+            && !stopped
+        {
+            stopped = true;
+            tracing::error!(%error, "the registry's replica stopped; traffic goes on with what is agreed. \
+                It resumes when the disk under the data directory works and has space");
+        }
+        growth.record_last_index(metrics.last_log_index.unwrap_or(0));
+        if let Some(millis) = metrics.millis_since_quorum_ack.filter(|_| metrics.state.is_leader()) {
+            quorum.record_age(Duration::from_millis(millis));
+        } else if quorum.is_paused() {
+            quorum.record_age(Duration::ZERO);
+        }
+
+        let since =
+            stale_since(quorum.time_unacknowledged(), pace.effective_timing().election_max, clocks.local_time());
+        let current = status(&metrics, since, &lineage);
         publish.send_if_modified(|known| {
             let changed = *known != current;
             *known = current;
@@ -172,9 +172,22 @@ pub(crate) async fn publish_status(
         });
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = sleep_about(INTERVAL) => {}
+            () = sleep_about(interval) => {}
+            () = wait_for_progress(&mut changes, &metrics) => {}
         }
     }
+}
+
+/// Waits until Raft's role, vote or log differs from `sampled`, and for [`INTERVAL_MIN`] at least.
+async fn wait_for_progress(
+    changes: &mut watch::Receiver<RaftMetrics<NodeId, RaftPeer>>,
+    sampled: &RaftMetrics<NodeId, RaftPeer>,
+) {
+    let earliest = Instant::now() + INTERVAL_MIN;
+    let progress = |of: &RaftMetrics<NodeId, RaftPeer>| (of.state, of.vote, of.last_log_index, of.last_applied);
+    // Fails when the replica has stopped, which the next sample shows.
+    let _ = changes.wait_for(|metrics| progress(metrics) != progress(sampled)).await;
+    sleep_until(earliest).await;
 }
 
 /// Watches the registry.

@@ -24,7 +24,7 @@ use crate::raft::writer::{Suspension, Writer};
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::RaftPeer;
 
-/// The tick of the election loop: a small fraction of any timeout.
+/// The tick of the election loop while a timeout is near: a small fraction of any timeout.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a voter's reported distance is valid.
 pub(super) const DISTANCE_FRESH: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub(crate) struct Election {
     pub(super) quorum: QuorumAck,
     pub(super) writer: Writer,
     /// While the suspension is active, the leader sends no entries.
-    suspension: Suspension,
+    pub(super) suspension: Suspension,
     pub(super) pace: AdaptiveTiming,
     pub(super) shared: Arc<ElectionState>,
 }
