@@ -30,6 +30,8 @@ use tokio::task::{block_in_place, spawn_blocking};
 /// The time for TCP to reach the link's rate, and the duration of the measurement that follows.
 const WARM_UP: Duration = Duration::from_secs(5);
 const MEASURE_DURATION: Duration = Duration::from_secs(10);
+/// The time in which the first transfers of a service must have moved to connections of their own.
+const FIRST_WARM_UP: Duration = Duration::from_secs(10);
 /// The interval of small requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for the link's queues to drain.
@@ -57,7 +59,7 @@ struct Row {
     /// The maximum p50 latency of small requests during the load, as a multiple of plain TCP's. `None` if none are
     /// sent.
     p50_max: Option<f64>,
-    /// Whether the load is the first of its service, and is measured from its start.
+    /// Whether the load is the first of its service.
     is_first: bool,
 }
 
@@ -151,7 +153,7 @@ async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Mea
             Load::Uploads(streams) => (Transfer::Upload(&application), streams),
         };
         std::thread::sleep(DRAIN_TIME);
-        let warm_up = if row.is_first { Duration::ZERO } else { WARM_UP };
+        let warm_up = if row.is_first { FIRST_WARM_UP } else { WARM_UP };
         route.transfer(transfer, streams, warm_up, || {
             if row.p50_max.is_none() {
                 std::thread::sleep(MEASURE_DURATION);
