@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use isthmus_federation::status::Role;
 use isthmus_model::registry::command::Command;
 use isthmus_model::service::{Export, ServiceSettings};
@@ -124,7 +125,7 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
 }
 
 #[test]
-fn idle_leader_with_short_timeouts_is_never_stale() {
+fn idle_leader_with_short_timeouts_keeps_its_quorum() {
     simulate(8, async |world| {
         let [heartbeat, election_min, election_max] = [40, 120, 240].map(Duration::from_millis);
         world.setting.timing = Timing { heartbeat, election_min, election_max };
@@ -134,11 +135,17 @@ fn idle_leader_with_short_timeouts_is_never_stale() {
             world.setting.wan.shape(from, to, Shape::default());
             world.setting.wan.shape(to, from, Shape::default());
         }
-        tokio::time::sleep(Duration::from_secs(20)).await;
+        tokio::time::sleep(Duration::from_secs(120)).await;
 
-        let mut status = world.handle(0).status();
-        let is_disturbed = status.wait_for(|status| status.role != Role::Leader || status.stale_since.is_some());
-        assert!(tokio::time::timeout(Duration::from_secs(20), is_disturbed).await.is_err());
+        let disturbances = (0..3).map(|host| {
+            let mut status = world.handle(host).status();
+            let term = status.borrow().term;
+            Box::pin(async move {
+                status.wait_for(|status| status.term != term || status.stale_since.is_some()).await.is_ok()
+            })
+        });
+        let first = tokio::time::timeout(Duration::from_secs(60), select_all(disturbances)).await;
+        assert!(first.is_err(), "a replica saw an election, or no quorum");
     });
 }
 
