@@ -96,7 +96,9 @@ async fn concurrent_downloads_on_a_slow_link_are_not_aborted() {
             .map(|route| scope.spawn(move || download(route)))
             .map(|one| one.join().expect("joined"))
     });
-    assert!(sidecars.expect("not cut") > 0.0 && gateways.expect("not cut") > 0.0);
+    for mbit in [sidecars, gateways] {
+        assert!(mbit.as_ref().is_ok_and(|mbit| *mbit > 0.0), "{mbit:?}\n{}", pair.logs());
+    }
 }
 
 #[tokio::test]

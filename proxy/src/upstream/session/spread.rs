@@ -13,6 +13,7 @@ use super::{DialState, Lease, PoolState, Session, SessionPool, SessionPoolKey, S
 use crate::http::h2::successor::{MovableSession, MoveOutcome};
 use crate::http::h2::transfers::TransferId;
 use crate::memory;
+use crate::upstream::stall::StallSignal;
 
 /// How often a session with several flowing transfers is checked. A ping has this time to show a queue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -79,6 +80,11 @@ impl TransferSpreader {
     async fn offer(&self, id: TransferId, lease: &Arc<Lease>) -> MoveOutcome {
         if self.session.upgrade().is_none_or(|own| own.peer() != lease.peer()) {
             return MoveOutcome::Misdirected;
+        }
+        // Until its peer's first message arrives, a session fails by the dial timeout, which a congested link can
+        // exceed. The peer may have moved the transfer by then.
+        if lease.wait_for_settings(&StallSignal::default()).await.is_err() {
+            return MoveOutcome::Failed;
         }
         for _ in 0..OFFERS_MAX {
             match self.movable.move_transfer(id, lease.sender(), lease.clone()).await {
