@@ -103,6 +103,23 @@ async fn concurrent_downloads_on_a_slow_link_are_not_aborted() {
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN"]
+async fn downloads_do_not_move_to_sessions_that_go_silent_after_their_handshake() {
+    let pair = pair(1).await;
+    // All requests have to begin before the first response, or a later one would get a silent session of its own.
+    pair.line().set(Conditions::millis(300).mbit(2));
+    let route = pair.route(Way::Sidecars, 0, Pair::HTTP).await;
+    assert_all_succeed(std::slice::from_ref(&route), 1);
+
+    // A client has sent 3,000 bytes when its handshake is complete.
+    let after_handshake = "-m connbytes --connbytes 3000 --connbytes-dir original --connbytes-mode bytes";
+    pair.wan.firewall("-A FORWARD -p tcp --syn -j CONNMARK --set-mark 1");
+    pair.wan.firewall(&format!("-A FORWARD -m connmark --mark 1 -m conntrack --ctdir REPLY {after_handshake} -j DROP"));
+    let outlast_dials = || std::thread::sleep(Duration::from_secs(20));
+    assert!(route.transfer(Transfer::Download, 8, Duration::ZERO, outlast_dials).expect("not cut").0 > 0.0);
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn joins_and_calls_succeed_across_an_mtu_black_hole() {
     for probing in [1, 0] {
         let mut pair = Pair::enter(Path::new(binary())).expect("network namespaces");
