@@ -12,6 +12,7 @@ use std::sync::Arc;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{LowerName, RecordType};
 use ipnet::IpNet;
+use isthmus_resolver::exchange::ExchangeError;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +20,7 @@ use tracing::debug;
 
 use crate::metrics::DnsMetrics;
 use crate::server::DnsLimits;
-use crate::upstream::{DnsUpstream, Question, UpstreamError};
+use crate::upstream::{DnsUpstream, Question};
 
 /// The maximum number of tries per upstream server. The second round runs only if no server responded in the first.
 const ROUNDS_MAX: usize = 2;
@@ -129,7 +130,7 @@ impl Forwarder {
                 match upstream.send_query(question, deadline.min(Instant::now() + self.limits.try_timeout)).await {
                     Ok(message) if is_conclusive(&message) => return Some(message),
                     Ok(message) => inconclusive = Some(message),
-                    Err(UpstreamError::Encode(error)) => {
+                    Err(ExchangeError::Encode(error)) => {
                         debug!(%error, "question cannot be forwarded");
                         return None;
                     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_server::net::xfer::Protocol;
+use isthmus_resolver::exchange::framed;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -132,14 +133,4 @@ async fn read(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
     Ok(Some(message))
-}
-
-/// Prefixes a message with its length (RFC 1035 §4.2.2) in one buffer, so that both are sent in one segment.
-pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
-    // The encoder keeps messages within u16::MAX.
-    let len = u16::try_from(message.len()).unwrap_or(u16::MAX);
-    let mut framed = Vec::with_capacity(2 + message.len());
-    framed.extend_from_slice(&len.to_be_bytes());
-    framed.extend_from_slice(&message[..usize::from(len)]);
-    framed
 }

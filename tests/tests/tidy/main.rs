@@ -19,7 +19,7 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &str); 19] = [
+const ALLOWED: [(&str, &str); 20] = [
     ("isthmus-model", ""),
     ("isthmus-runtime", "model"),
     ("isthmus-wire", "model"),
@@ -27,14 +27,18 @@ const ALLOWED: [(&str, &str); 19] = [
     ("isthmus-settings", "model"),
     ("isthmus-kubeconfig", ""),
     ("isthmus-sources", "model kubeconfig"),
-    ("isthmus-dns", "model settings"),
-    ("isthmus-proxy", "model runtime wire identity settings"),
+    ("isthmus-resolver", ""),
+    ("isthmus-dns", "model settings resolver"),
+    ("isthmus-proxy", "model runtime wire identity settings resolver"),
     ("isthmus-wasm", "wire"),
     ("isthmus-federation", "model runtime wire identity settings"),
     ("isthmus-api", "model identity"),
     ("isthmus-config", "model wire identity settings sources"),
     ("isthmus-cli", "api config model runtime identity settings kubeconfig sources federation"),
-    ("isthmus-gateway", "api config model runtime wire identity settings kubeconfig sources dns proxy federation"),
+    (
+        "isthmus-gateway",
+        "api config model runtime wire identity settings kubeconfig sources resolver dns proxy federation",
+    ),
     ("isthmus-demo", "api cli config identity model proxy settings sources"),
     ("isthmus", "cli gateway proxy demo"),
     ("isthmus-tests", ""),
