@@ -17,6 +17,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 use isthmus_model::service::Topology;
 use isthmus_model::view::{Service, View};
+use isthmus_resolver::Resolver;
 use isthmus_settings::limits::ClientLimits;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -37,7 +38,6 @@ use crate::upstream::admission::Limiters;
 use crate::upstream::balance::Balancer;
 use crate::upstream::external::ExternalServices;
 use crate::upstream::istio::{IstioPools, IstioServer};
-use crate::upstream::names::CachingResolver;
 use crate::upstream::over_tls::TlsApplications;
 use crate::upstream::sidecar_probe::Neighbours;
 use crate::upstream::{application, session};
@@ -101,7 +101,7 @@ struct DataPlaneState {
     applications: application::ApplicationPool,
     tls_applications: TlsApplications,
     istio: Option<IstioPools>,
-    names: CachingResolver,
+    resolver: Resolver,
     neighbours: Neighbours,
     external_services: ExternalServices,
     /// Permits for mirrored requests.
@@ -209,7 +209,7 @@ impl DataPlane {
             applications,
             tls_applications: TlsApplications::default(),
             istio: istiod.map(IstioPools::new),
-            names: CachingResolver::default(),
+            resolver: Resolver::default(),
             neighbours: Neighbours::new(pod_cidrs),
             external_services: ExternalServices::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
@@ -384,8 +384,8 @@ impl DataPlane {
     }
 
     /// The resolver for external hosts.
-    pub(crate) fn dns_resolver(&self) -> &CachingResolver {
-        &self.0.names
+    pub(crate) fn dns_resolver(&self) -> &Resolver {
+        &self.0.resolver
     }
 
     pub(crate) fn neighbours(&self) -> &Neighbours {

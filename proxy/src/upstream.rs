@@ -14,7 +14,6 @@ pub mod balance;
 pub mod dial;
 pub(crate) mod external;
 pub(crate) mod istio;
-pub(crate) mod names;
 pub(crate) mod over_tls;
 pub(crate) mod passthrough;
 pub mod pool;

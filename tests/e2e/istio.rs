@@ -43,7 +43,7 @@ pub(crate) async fn certify_app(directory: &Path, hosts: &str) {
 }
 
 /// Returns an object. `name` is `namespace/name`, and `spec` is in flow YAML without its braces.
-fn object(kind: &str, name: &str, spec: &str) -> String {
+pub(crate) fn object(kind: &str, name: &str, spec: &str) -> String {
     let version = match kind {
         "HTTPRoute" | "ReferenceGrant" => "gateway.networking.k8s.io/v1",
         "WasmPlugin" => "extensions.istio.io/v1alpha1",

@@ -22,6 +22,7 @@ mod exhaustion;
 mod expired_root;
 mod expiring_certificates;
 mod extension;
+mod external_hosts;
 mod failover;
 mod federation;
 mod former_members;

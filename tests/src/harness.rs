@@ -18,12 +18,14 @@ pub mod dns;
 pub mod http;
 mod loopback;
 mod memory;
+mod name_server;
 mod netns;
 mod process;
 mod wait;
 
 pub use loopback::Loopback;
 pub use memory::{anonymous, peak, resident};
+pub use name_server::NameServer;
 pub use netns::Netns;
 pub use process::{Process, Spawn, direct_command, isthmus};
 pub use wait::{HANG_GUARD, pace_clock, wait_and_confirm, wait_for, wait_for_ok, wait_until};

@@ -69,7 +69,7 @@ pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
         plane.observer.examples.remove_expired(now);
         plane.tls_applications.remove_unused(now);
         plane.external_services.remove_unused();
-        plane.names.remove_expired(now);
+        plane.resolver.remove_unused(now);
     }
 }
 

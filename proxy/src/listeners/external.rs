@@ -4,17 +4,18 @@
 //! whose requests are counted. With `registry_only`, it is closed unless an entry has its host. The host is the one in
 //! the first request or in the ClientHello. A connection that names none is recognized by its address.
 
+mod by_address;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use by_address::find_external_host;
 use bytes::{Bytes, BytesMut};
-use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_model::view::{Service, View};
 use tokio::io::AsyncReadExt;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::data_plane::DataPlane;
@@ -31,8 +32,7 @@ use crate::pipeline::classify::{Detected, Detector, is_tls};
 use crate::pipeline::context::{Connection, ConnectionScope, DownstreamPeer, Error, Listener};
 use crate::pipeline::external::ExternalCall;
 use crate::pipeline::{resolve, route, tunnel};
-use crate::upstream::names::RESOLVING_MAX;
-use crate::upstream::passthrough::{FlowTuple, PassthroughTarget};
+use crate::upstream::passthrough::FlowTuple;
 
 /// The timeout for the rest of a ClientHello. It also delays other clients whose first bytes look like one.
 const HELLO_WITHIN: Duration = Duration::from_secs(5);
@@ -65,10 +65,8 @@ impl Listener {
         let flow = FlowTuple::new(peer, original);
         let is_restricted = self.is_restricted(&view);
         let rules = view.outside.rules_at(original.port());
-        let addresses = [original];
-        let as_it_is = |call: Option<ExternalCall>| {
-            let called = call.map_or(CalledDestination::Passthrough, |call| CalledDestination::External(call.name()));
-            PassthroughTarget { called, addresses: &addresses, tls: None, tcp: TcpSettings::default() }
+        let called = |call: Option<ExternalCall>| {
+            call.map_or(CalledDestination::Passthrough, |call| CalledDestination::External(call.name()))
         };
         // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that
         // speaks first.
@@ -81,7 +79,7 @@ impl Listener {
         // A long connection must not keep this view in memory.
         drop(view);
         if may_pass {
-            self.passthrough.forward(plane.observer(), flow, as_it_is(at_address), stream).await;
+            self.passthrough.forward(plane.observer(), flow, called(at_address), stream).await;
             return drop(permit);
         }
         let scope = ConnectionScope::Redirected(original);
@@ -95,7 +93,7 @@ impl Listener {
         let mut call =
             found.map_or_else(|| resolve::resolve_redirected(&plane.view(), named, original, is_restricted), Ok);
         if call.is_err() && is_nameless && !is_free {
-            match find_external_host(&plane, original).await {
+            match find_external_host(&plane, original, is_restricted).await {
                 Ok(found) => call = found.map_or(call, Ok),
                 Err(error) if !is_tls => return self.log_refusal(&error),
                 Err(_) => {}
@@ -108,7 +106,7 @@ impl Listener {
         let may_be_listed =
             protocol == DownstreamProtocol::Http2 && (rules == Some(true) || has_http(&plane.view(), original.port()));
         if !(is_restricted || has_rules || is_counted || may_be_listed) {
-            return self.passthrough.forward(plane.observer(), flow, as_it_is(call.ok()), stream).await;
+            return self.passthrough.forward(plane.observer(), flow, called(call.ok()), stream).await;
         }
         let is_opaque =
             call.as_ref().is_ok_and(|call| call.original.is_some() && (is_for_proxy || !call.port.protocol.is_http()));
@@ -151,17 +149,7 @@ impl Listener {
             }
             call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
         }
-        // A client that speaks TLS itself gets no second layer.
-        let tls = if is_tls { None } else { call.tls_connector(plane)? };
-        let addresses = &call.resolve_addresses(plane).await?;
-        let server = PassthroughTarget {
-            called: CalledDestination::External(call.name()),
-            addresses,
-            tls,
-            tcp: call.tcp_settings(),
-        };
-        self.passthrough.forward(plane.observer(), flow, server, stream).await;
-        Ok(())
+        tunnel::forward_to_host(connection, &call, flow, is_tls, stream).await
     }
 
     /// Logs why a connection was closed, once for each reason.
@@ -200,7 +188,7 @@ async fn open(
     detector.client_first(&mut stream).await?;
     let mut found = None;
     if detector.is_silent() && needs_host {
-        found = find_external_host(plane, original)
+        found = find_external_host(plane, original, is_restricted)
             .await
             .ok()
             .flatten()
@@ -244,45 +232,4 @@ async fn first_host(read: Bytes, stream: &mut TcpStream) -> io::Result<(Bytes, O
     let host = lines.filter_map(|line| line.split_once(':')).find(|(name, _)| name.eq_ignore_ascii_case("host"));
     let named = host.filter(|_| is_direct).and_then(|(_, host)| Authority::parse(host.trim(), Some(HTTP_PORT)).ok());
     Ok((head.freeze(), named))
-}
-
-/// Finds the entry at `original`, also among the hosts for which DNS gives that address. The names are resolved
-/// concurrently, so that a slow one does not delay the others.
-///
-/// # Errors
-/// If the connection may be for a host that gets TLS, whose name cannot be resolved.
-async fn find_external_host(plane: &DataPlane, original: SocketAddr) -> Result<Option<ExternalCall>, Error> {
-    let hosts = plane.view().outside.clone();
-    if let Some(call) = ExternalCall::by_original_address(&hosts, original) {
-        return Ok(Some(call));
-    }
-    let entries = hosts.entries().filter_map(|(_, entry)| Some((entry, entry.port(original.port())?)));
-    let calls = entries.flat_map(|(entry, port)| {
-        let call = ExternalCall::by_address(entry, port, original.ip());
-        entry
-            .hosts
-            .iter()
-            .filter_map(move |host| Some(ExternalCall { host: host.exact_name()?.to_owned(), ..call.clone() }))
-    });
-    let (with_tls, others): (Vec<_>, Vec<_>) = calls.partition(|call| call.port.tls.is_some());
-    let mut unresolved = None;
-    for calls in [with_tls, others] {
-        let mut searches = JoinSet::new();
-        for call in calls.into_iter().take(RESOLVING_MAX) {
-            let plane = plane.clone();
-            searches.spawn(async move { (plane.dns_resolver().look_up(&call.host).await, call) });
-        }
-        while let Some(Ok((found, call))) = searches.join_next().await {
-            match found {
-                Ok(addresses) if addresses.contains(&original.ip()) => return Ok(Some(call)),
-                Err(why)
-                    if call.port.tls.is_some() && call.entry.endpoints.is_empty() && !call.port.protocol.is_http() =>
-                {
-                    unresolved = Some(Error::denied(format!("{original} may be {}, which gets TLS: {why}", call.host)));
-                }
-                _ => {}
-            }
-        }
-    }
-    unresolved.map_or(Ok(None), Err)
 }

@@ -59,14 +59,10 @@ pub(super) async fn serve_egress(
         let called = CalledPort { extent: Extent::Clusterset, port };
         return apply_rule(connection, matched, called, Some(destination), exchange, record).await;
     }
-    if call.port.traffic.is_some() {
-        return forward::to_service(connection, &call.as_service(plane, None).await?, exchange, None, record).await;
-    }
-    let addresses = call.resolve_addresses(plane).await?;
-    record.set_application(addresses[0]);
-    let servers =
-        ForwardTarget { tls: call.port.tls.as_ref(), ..ForwardTarget::in_plaintext(&addresses, call.protocol()) };
-    forward::to_application(connection, &servers, exchange, &host).await
+    // A request for one endpoint's address, such as a scrape of its metrics, is balanced only if a rule says so.
+    let chosen = call.for_chosen_endpoint().filter(|_| call.port.traffic.is_none());
+    let destination = chosen.as_ref().unwrap_or(call).as_service(plane, None).await?;
+    forward::to_service(connection, &destination, exchange, None, record).await
 }
 
 /// Answers a CONNECT for an external host, by its routes for connections and with its TLS.
@@ -88,15 +84,5 @@ async fn connect(
         }
         call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
     }
-    let addresses = call.resolve_addresses(plane).await?;
-    record.set_application(addresses[0]);
-    let tls = call.tls_connector(plane)?;
-    let server = tunnel::TunnelTarget {
-        addresses: &addresses,
-        protocol: AppProtocol::Tcp,
-        tls: &|_| tls.clone(),
-        tcp: call.tcp_settings(),
-        call: None,
-    };
-    tunnel::connect_to_address(connection, server, exchange, record.workload_pair()).await
+    tunnel::connect_to_host(connection, &call, exchange, record).await
 }

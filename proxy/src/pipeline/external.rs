@@ -1,11 +1,11 @@
 //! Calls to external hosts: those of the ServiceEntries that apply to the client.
 //!
 //! Requests are forwarded without the mesh's caller headers; other protocols use CONNECT, whose bytes pass unparsed. A
-//! host with routes or a traffic policy is turned into a [`Service`] whose instances are its addresses, so that
-//! timeouts, retries and outlier detection are those of all requests. Loopback, link-local and reserved addresses are
-//! left out, whether they come from DNS or from a ServiceEntry.
+//! host is turned into a [`Service`] whose instances are its addresses, so that balancing, timeouts, retries and outlier
+//! detection are those of all calls. Loopback, link-local and reserved addresses are left out, whether they come from
+//! DNS or from a ServiceEntry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,17 +16,14 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::external::{
     ADDRESSES_MAX, ExternalHost, ExternalHosts, ExternalPort, Permission, is_external,
 };
-use isthmus_model::rules::traffic::{TcpSettings, TrafficPolicy};
-use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
+use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::service::{AppProtocol, ConcurrencyLimit, Endpoint, LocalOptions, ServiceOptions, ServicePort};
 use isthmus_model::view::{Extent, Service};
 
 use super::context::{Error, ServiceDestination};
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
 use crate::upstream::application::ApplicationPool;
-
-/// The maximum number of addresses that a call without a traffic policy tries.
-const ADDRESSES_TRIED_MAX: usize = 4;
 
 /// A call to an external host that may be made.
 #[derive(Clone)]
@@ -36,13 +33,15 @@ pub(crate) struct ExternalCall {
     pub(crate) port: ExternalPort,
     /// The address that the client connected to, if the call may go there.
     pub(crate) original: Option<IpAddr>,
+    /// Whether the client has named no host, so that `original` is all that it has asked for.
+    pub(crate) is_by_address: bool,
 }
 
 impl ExternalCall {
     /// Looks up `authority` among the permitted external hosts.
     pub(crate) fn by_authority(hosts: &ExternalHosts, Authority { host, port }: Authority) -> Result<Self, Error> {
         match hosts.permits(&host, port) {
-            Permission::Granted(port, entry) => Ok(Self { host, entry, port, original: None }),
+            Permission::Granted(port, entry) => Ok(Self { host, entry, port, original: None, is_by_address: false }),
             Permission::OtherPorts(ports) => {
                 let allowed: Vec<String> = ports.iter().map(u16::to_string).collect();
                 let allowed = allowed.join(", ");
@@ -69,7 +68,7 @@ impl ExternalCall {
     pub(crate) fn by_address(entry: &Arc<ExternalHost>, port: &ExternalPort, address: IpAddr) -> Self {
         let host =
             entry.hosts.iter().find_map(|host| host.exact_name()).map_or_else(|| address.to_string(), str::to_owned);
-        Self { host, entry: entry.clone(), port: port.clone(), original: Some(address) }
+        Self { host, entry: entry.clone(), port: port.clone(), original: Some(address), is_by_address: true }
     }
 
     /// Returns the host as its ServiceEntry names it.
@@ -88,13 +87,8 @@ impl ExternalCall {
         tls.transpose().map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))
     }
 
-    /// The settings of connections to the host.
-    pub(crate) fn tcp_settings(&self) -> TcpSettings {
-        self.port.traffic.as_ref().map(|traffic| traffic.tcp).unwrap_or_default()
-    }
-
     /// Returns the protocol in which the host gets requests.
-    pub(super) fn protocol(&self) -> AppProtocol {
+    fn protocol(&self) -> AppProtocol {
         if self.port.protocol.is_http() { self.port.protocol } else { AppProtocol::Detect }
     }
 
@@ -108,39 +102,54 @@ impl ExternalCall {
         Ok(Self { entry, port, ..self })
     }
 
-    /// Returns the first few addresses to connect to, best first. Never empty.
-    pub(crate) async fn resolve_addresses(&self, plane: &DataPlane) -> Result<Vec<SocketAddr>, Error> {
-        let mut addresses = self.all_addresses(plane).await?;
-        // A client that chose one of them keeps it.
-        addresses.sort_by_key(|address| Some(address.ip()) != self.original);
-        addresses.truncate(ADDRESSES_TRIED_MAX);
-        Ok(addresses)
+    /// The address that the client has chosen itself. It may depend on that server, as the clients of Cassandra do.
+    pub(super) fn chosen_address(&self) -> Option<IpAddr> {
+        self.original.filter(|_| self.is_by_address)
     }
 
-    async fn all_addresses(&self, plane: &DataPlane) -> Result<Vec<SocketAddr>, Error> {
-        let Self { entry: servers, port, .. } = self;
-        let mut names: Vec<_> = servers.endpoints.iter().map(|one| (one.address.clone(), one.target(port))).collect();
-        if names.is_empty() {
-            let kept = self.original.filter(|_| self.entry.keeps_address);
-            names.push((kept.map_or_else(|| self.host.clone(), |address| address.to_string()), port.target));
-        }
+    /// Returns the call of only the endpoint that the client has chosen, if there is one.
+    pub(super) fn for_chosen_endpoint(&self) -> Option<Self> {
+        let chosen = self.chosen_address()?;
+        let endpoint = self.entry.endpoints.iter().find(|endpoint| endpoint.address.parse() == Ok(chosen))?;
+        let entry = ExternalHost { endpoints: vec![endpoint.clone()], ..ExternalHost::clone(&self.entry) };
+        Some(Self { entry: Arc::new(entry), ..self.clone() })
+    }
+
+    /// Returns the addresses that the call may go to. Never empty.
+    async fn resolve_addresses(&self, plane: &DataPlane) -> Result<BTreeSet<SocketAddr>, Error> {
+        let Self { entry, port, host, .. } = self;
+        let resolver = plane.dns_resolver();
+        let kept = self.original.filter(|_| entry.keeps_address).map(|address| address.to_string());
+        let (servers, targets): (Vec<&str>, Vec<u16>) = if entry.endpoints.is_empty() {
+            (vec![kept.as_ref().unwrap_or(host)], vec![port.target])
+        } else {
+            entry.endpoints.iter().map(|one| (one.address.as_str(), one.target(port))).unzip()
+        };
+
+        let is_resolved = entry.endpoints.is_empty() && kept.is_none();
+        let chosen = self.chosen_address().filter(|chosen| is_resolved && !entry.is_at(*chosen));
         let mut addresses = Vec::new();
+        // The application may have an earlier answer than this proxy.
+        if let Some(chosen) = chosen
+            && resolver.has_address(host, chosen).await == Ok(true)
+        {
+            addresses.push(SocketAddr::new(chosen, port.target));
+        }
         let mut reason = "all of its addresses are loopback or reserved, or belong to a metadata service".to_owned();
-        for (name, target) in names {
-            match plane.dns_resolver().look_up(&name).await {
-                Ok(found) => addresses.extend(found.iter().map(|address| SocketAddr::new(*address, target))),
+        let answers = resolver.resolve(&servers, chosen.is_some_and(|chosen| chosen.is_ipv6())).await;
+        for (answer, target) in answers.into_iter().zip(targets) {
+            match answer {
+                Ok(found) => addresses.extend(found.into_iter().map(|address| SocketAddr::new(address, target))),
                 Err(error) => reason = error.to_string(),
             }
         }
-        addresses.retain(|address| is_external(address.ip(), self.entry.allow_loopback));
-        addresses.truncate(ADDRESSES_MAX);
+
+        addresses.retain(|address| is_external(address.ip(), entry.allow_loopback));
         if addresses.is_empty() {
-            return Err(Error::new(
-                StatusCode::BAD_GATEWAY,
-                format!("{:?} has no address that may be called: {reason}", self.host),
-            ));
+            let message = format!("{host:?} has no address that may be called: {reason}");
+            return Err(Error::new(StatusCode::BAD_GATEWAY, message));
         }
-        Ok(addresses)
+        Ok(addresses.into_iter().take(ADDRESSES_MAX).collect())
     }
 
     /// Returns the host, or one of its subsets, as a service.
@@ -151,9 +160,7 @@ impl ExternalCall {
     ) -> Result<ServiceDestination, Error> {
         let narrowed = self.clone().for_subset(subset)?;
         let own = &narrowed.port;
-        let mut addresses = narrowed.all_addresses(plane).await?;
-        addresses.sort_unstable();
-        addresses.dedup();
+        let addresses = narrowed.resolve_addresses(plane).await?;
         let external = self.name();
         let port = ServicePort { name: None, port: own.number, protocol: self.protocol() };
         let name = service_name(&external, port.port);
@@ -170,7 +177,10 @@ impl ExternalCall {
             place: None,
             labels: None,
         };
+        // Overload protection is for the mesh's own instances. A ServiceEntry has no way to turn it off.
+        let local = LocalOptions { concurrency_limit: ConcurrencyLimit::Off, ..LocalOptions::default() };
         let service = Service {
+            options: ServiceOptions { local, ..ServiceOptions::default() },
             ports: vec![port.clone()],
             endpoints: addresses.iter().map(endpoint).collect(),
             traffic: Arc::new(TrafficPolicy {

@@ -67,7 +67,8 @@ pub(super) async fn to_service(
     let plane = &connection.plane;
     let service = &destination.service;
     let port = destination.port.port;
-    let host = &|| format!("{}:{port}", service.name.host());
+    let host =
+        &|| format!("{}:{port}", destination.external.as_deref().map_or_else(|| service.name.host(), Into::into));
     let client = connection.peer.unauthenticated_address();
     let client_address = original_client_ip(connection, exchange.request.headers());
     let speaks_http2 = exchange.prefers_http2;
@@ -121,7 +122,7 @@ async fn send_with_retries(
     let traffic = &plane.balancer().port_balancer(service, port);
     let authority = &traffic.authority(port);
     let permit = traffic.permits().try_acquire(ResourceKind::Requests, &service.traffic_policy(port).limits);
-    let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
+    let permit = permit.map_err(|overflow| Error::busy(format!("{destination}: {overflow}")))?;
     let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
     let mut attempts = {
         let balancer = plane.balancer();
@@ -150,7 +151,7 @@ async fn send_with_retries(
                         rejection = None;
                         outgoing.record_retry(plane, destination, other);
                     }
-                    other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
+                    other.record_attempt(cluster_of(destination, &pick.destination, &site), pick.key());
                     AttemptState::begin(pick, outgoing)
                 }
             };
@@ -159,7 +160,7 @@ async fn send_with_retries(
         let Some((AttemptState { pick, pair, .. }, result)) = attempts.next_result(&mut hedged, start).await else {
             break;
         };
-        other.record_attempt_end(cluster_of(&pick.destination, &site), pick.key(), pair);
+        other.record_attempt_end(cluster_of(destination, &pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {
                 let responding = RespondingAttempt::new(pick, &response, outgoing, &attempts);
@@ -184,50 +185,56 @@ async fn send_with_retries(
                 }
                 attempts.record_failure(&pick, failure);
                 if outgoing.is_past_deadline() {
-                    return Err(timeout_error(service));
+                    return Err(timeout_error(destination));
                 }
             }
         }
     }
-    let (response, responding) = *rejection.ok_or_else(|| no_response_error(plane, service, attempts.failure()))?;
+    let (response, responding) = *rejection.ok_or_else(|| no_response_error(plane, destination, attempts.failure()))?;
     Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)))
 }
 
-fn timeout_error(service: &Service) -> Error {
-    Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{} did not answer in time", service.name))
+fn timeout_error(destination: &ServiceDestination) -> Error {
+    Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{destination} did not answer in time"))
 }
 
 /// The error for the client when no attempt got a response.
-pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: Option<&AttemptFailure>) -> Error {
-    let name = &service.name;
+pub(super) fn no_response_error(
+    plane: &DataPlane,
+    destination: &ServiceDestination,
+    failure: Option<&AttemptFailure>,
+) -> Error {
+    let service = &destination.service;
     match failure {
         None => Error::no_instance(plane.no_instance(service)),
-        Some(AttemptFailure { status: StatusCode::GATEWAY_TIMEOUT, .. }) => timeout_error(service),
+        Some(AttemptFailure { status: StatusCode::GATEWAY_TIMEOUT, .. }) => timeout_error(destination),
         Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_delivered() => {
-            Error::no_response(format!("{name} did not answer: {reason}"))
+            Error::no_response(format!("{destination} did not answer: {reason}"))
         }
         Some(AttemptFailure { delivery: Delivery::NoLocalPort, reason, .. }) => {
-            Error::no_local_port(format!("{name}: {reason}"))
+            Error::no_local_port(format!("{destination}: {reason}"))
         }
         Some(AttemptFailure { delivery: Delivery::Busy, reason, .. }) => {
-            Error::busy(format!("{name} has no capacity: {reason}"))
+            Error::busy(format!("{destination} has no capacity: {reason}"))
         }
         Some(AttemptFailure { delivery, reason, .. }) => {
             let rule = service.confinement.as_ref().map(|confinement| format!("; {confinement}")).unwrap_or_default();
-            let error = Error::unavailable(format!("{name} cannot be reached: {}{rule}", plane.failure_reason(reason)));
+            let error =
+                Error::unavailable(format!("{destination} cannot be reached: {}{rule}", plane.failure_reason(reason)));
             if *delivery == Delivery::NoCapacity { Error { flag: NO_CAPACITY, ..error } } else { error }
         }
     }
 }
 
-fn cluster_of<'a>(upstream: &'a Upstream, site: &'a Site) -> &'a ClusterName {
+/// Returns the cluster that has `upstream`. An external host is in none.
+fn cluster_of<'a>(destination: &ServiceDestination, upstream: &'a Upstream, site: &'a Site) -> Option<&'a ClusterName> {
     match upstream {
-        Upstream::Local(_) => &site.cluster,
-        Upstream::Remote { backend, .. } => &backend.cluster.name,
+        Upstream::Local(_) => destination.external.is_none().then_some(&site.cluster),
+        Upstream::Remote { backend, .. } => Some(&backend.cluster.name),
     }
 }
 
-/// The addresses of an application or an external host, and the way to call them.
+/// The addresses of an application or of an unlisted host, and the way to call them.
 pub(super) struct ForwardTarget<'a> {
     /// Best first.
     pub(super) addresses: &'a [SocketAddr],

@@ -235,7 +235,8 @@ pub(crate) fn resolve_external(
     let call = ExternalCall::by_authority(hosts, Authority { host, port });
     let call = call
         .map_err(|_| bad_backend_error(backend, &format!("does not exist, or has no port {port} for this client")))?;
-    Ok(ExternalCall { original: origin.and_then(|call| call.original), ..call })
+    let is_by_address = origin.is_some_and(|call| call.is_by_address);
+    Ok(ExternalCall { original: origin.and_then(|call| call.original), is_by_address, ..call })
 }
 
 fn is_same_destination(backend: &RouteBackend, called: &ServiceDestination) -> bool {

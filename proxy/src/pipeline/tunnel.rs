@@ -2,6 +2,7 @@
 //!
 //! On the caller's side, bytes go through one CONNECT stream to the first upstream that accepts it.
 
+mod external;
 mod open;
 mod watch;
 
@@ -10,12 +11,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+pub(super) use external::connect_to_host;
+pub(crate) use external::forward_to_host;
 use http::{Response, StatusCode, Version};
 use isthmus_model::rules::http::{RouteBackend, RouteTable, Scheme};
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
-use open::{UpstreamTunnel, open, open_with};
+use open::{TunnelOptions, UpstreamTunnel, open, open_with};
 
 use super::authorize::{AccessChanges, OpenCall};
 use super::classify::{Detected, Detector, deny_client_bytes, guard_stream, is_tls, only_tls};
@@ -32,8 +35,7 @@ use crate::net::limits::ConnectionPermit;
 use crate::net::ports::PortsExhausted;
 use crate::net::preface::Preface;
 use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
-use crate::net::tcp::TcpStream;
-use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
+use crate::observe::pairs::{CallProtocol, Pair, PairEnd};
 use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 
 /// Serves a client's connection for a service's port, by the protocol that the port declares.
@@ -61,12 +63,7 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
             reset_on_close(stream.socket());
             let copied = match open(&connection, &destination).await {
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
-                Err(error) => {
-                    let called = CalledDestination::Service(destination.service.name.clone());
-                    let pair = connection.plane.observer().outbound_pair(CallProtocol::Tcp, called, PairEnd::default());
-                    connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
-                    Err(io::Error::other(error))
-                }
+                Err(error) => Err(record_failed_open(&connection, &destination, error)),
             };
             log_end(&destination, copied);
             drop(connection);
@@ -92,7 +89,9 @@ async fn serve_declared_http(connection: Connection, destination: ServiceDestina
             return Err(io::Error::other("the client speaks TLS, which the data plane begins for this port"));
         }
         let fields = PeerFields { client: connection.peer.unauthenticated_address(), is_tls, ..PeerFields::default() };
-        let opened = open_with(&connection.plane, &destination, &fields).await.map_err(io::Error::other)?;
+        let opened = open_with(&connection.plane, &destination, &fields, TunnelOptions::DEFAULT)
+            .await
+            .map_err(io::Error::other)?;
         opened.copy(Bytes::new(), only_tls(Box::new(stream))).await
     };
     log_end(&destination, Box::pin(copied).await);
@@ -160,8 +159,9 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
         let ingress = Some(authorize::ingress::peer_header(&plane.view(), gateways));
         let fields = PeerFields { client: connection.peer.unauthenticated_address(), ingress, ..PeerFields::default() };
         drop(routes);
-        let opened =
-            open_with(plane, &destination, &fields).await?.with_idle_timeout(connection.listener.tcp_idle_timeout());
+        let opened = open_with(plane, &destination, &fields, TunnelOptions::DEFAULT)
+            .await?
+            .with_idle_timeout(connection.listener.tcp_idle_timeout());
         Ok::<_, Error>(opened.or_abort(call.into_abort()).copy(Bytes::new(), stream).await)
     };
     if let Err(error) = copied.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -169,9 +169,16 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
     }
 }
 
+/// Counts a client's connection for which no upstream was opened.
+fn record_failed_open(connection: &Connection, destination: &ServiceDestination, error: Error) -> io::Error {
+    let pair = connection.plane.observer().outbound_pair(CallProtocol::Tcp, destination.called(), PairEnd::default());
+    connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
+    io::Error::other(error)
+}
+
 fn log_end(destination: &ServiceDestination, copied: io::Result<()>) {
     if let Err(error) = copied {
-        tracing::debug!(%error, service = %destination.service.name, "TCP connection ended");
+        tracing::debug!(%error, service = %destination, "TCP connection ended");
     }
 }
 
@@ -303,7 +310,7 @@ pub(super) async fn connect_to_service(
     Ok(reply::empty(StatusCode::OK))
 }
 
-/// The target of a tunnel: a local application (inbound), or an external host.
+/// The target of an inbound tunnel: a local application.
 pub(super) struct TunnelTarget<'a> {
     /// The server's addresses, in order of preference.
     pub(super) addresses: &'a [SocketAddr],
@@ -358,15 +365,15 @@ pub(super) async fn connect_to_address(
             let flow = ends.begin();
             let copying = async {
                 let client = client.into_stream().await?;
-                let client = match undeclared {
+                let mut client = match undeclared {
                     Some(connection) if connection.is_http_only(address) => deny_client_bytes(client, address.port()),
                     Some(connection) => guard_stream(client, &connection, address.port()),
                     None if protocol.is_http() => only_tls(client),
                     None => client,
                 };
-                let (mut client, mut stream) = match tls {
-                    None => (client, Box::new(stream) as BoxedStream),
-                    Some(tls) => Box::pin(originate_tls(client, stream, &tls)).await?,
+                let mut stream = match tls {
+                    None => Box::new(stream),
+                    Some(tls) => tls.start_tls(stream, DownstreamProtocol::Bytes).await?,
                 };
                 copy(&mut client, &mut stream, until, Some(flow.bytes())).await
             };
@@ -378,19 +385,4 @@ pub(super) async fn connect_to_address(
         return Ok(reply::empty(StatusCode::OK));
     }
     Err(last)
-}
-
-/// Begins TLS with `server`, unless that is the application's and the client does so itself.
-async fn originate_tls(
-    mut client: BoxedStream,
-    server: TcpStream,
-    tls: &ApplicationPool,
-) -> io::Result<(BoxedStream, BoxedStream)> {
-    let mut detector = Detector::default();
-    if tls.is_over_tls() {
-        detector.client_first(&mut client).await?;
-    }
-    let server =
-        if detector.is_tls() { Box::new(server) } else { tls.start_tls(server, DownstreamProtocol::Bytes).await? };
-    Ok((Box::new(Prefixed::new(detector.into_detected().read, client)), server))
 }

@@ -1,5 +1,4 @@
-//! Redirected connections that are not for the federation: they go to their original destination, or to the listed host
-//! that they name.
+//! Redirected connections that no rule applies to: they go to their original destination.
 //!
 //! A redirection that also catches the proxy's own connections leads each back to the proxy, which opens the next one,
 //! until no descriptor is left. Flows are therefore recorded by source and destination, which two sockets cannot share:
@@ -15,17 +14,15 @@ use std::time::Duration;
 use isthmus_model::rules::traffic::TcpSettings;
 use parking_lot::Mutex;
 
-use super::application::{ApplicationPool, CONNECT_WITHIN};
-use crate::http::server::DownstreamProtocol as Content;
 use crate::net::copy::{CloseConditions, copy};
 use crate::net::socket::{ByteStream, connect_with_keepalive, reset_on_close};
 use crate::observe::Observer;
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{CallProtocol, CalledDestination, PairEnd};
 
-/// The connect timeout for the original destination. The client has its own timeout; this only keeps abandoned
+/// The connect timeout for a destination without alternatives. The client has its own timeout; this only keeps abandoned
 /// connections from piling up. Istio waits 10 s (`connectTimeout`).
-const REDIRECTED_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const REDIRECTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The passthrough connections of one listener; the listener's connection limit bounds them.
 #[derive(Clone, Debug, Default)]
@@ -46,17 +43,6 @@ pub(crate) struct FlowTuple {
     original: SocketAddr,
 }
 
-/// The destination of a connection.
-pub(crate) struct PassthroughTarget<'a> {
-    /// The name under which the connection is counted.
-    pub(crate) called: CalledDestination,
-    /// The addresses, best first.
-    pub(crate) addresses: &'a [SocketAddr],
-    /// The TLS settings, if the client's bytes are sent within TLS.
-    pub(crate) tls: Option<ApplicationPool>,
-    pub(crate) tcp: TcpSettings,
-}
-
 /// The owner of a flow's socket.
 #[derive(Clone, Copy, Debug)]
 enum SocketOwner {
@@ -65,60 +51,51 @@ enum SocketOwner {
 }
 
 /// A guard that keeps a flow recorded until it is dropped.
-struct Noted<'a> {
+pub(crate) struct Noted<'a> {
     passthrough: &'a Passthrough,
     side: SocketOwner,
     flow: FlowTuple,
 }
 
 impl Passthrough {
-    /// Connects to the first address of `server` that accepts, and copies until both sides ended. `flow` has the
-    /// addresses of `client`.
+    /// Connects to the original destination of `flow`, which has the addresses of `client`, and copies until both sides
+    /// have ended. The connection is counted under `called`.
     pub(crate) async fn forward(
         &self,
         observer: &Observer,
         flow: FlowTuple,
-        server: PassthroughTarget<'_>,
+        called: CalledDestination,
         mut client: impl ByteStream,
     ) {
         let FlowTuple { source: peer, original } = flow;
-        let pair = observer.outbound_pair(CallProtocol::Tcp, server.called.clone(), PairEnd::default());
+        let pair = observer.outbound_pair(CallProtocol::Tcp, called, PairEnd::default());
         let telemetry = observer.telemetry().clone();
         let source = Some(peer.ip());
-        let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
-        if let Err(error) = self.copy(flow, &server, &mut client, ends).await {
+        let ends = ConnectionEnds { pair, telemetry, client: source, upstream: Some(original), port: original.port() };
+        if let Err(error) = self.copy(flow, &mut client, ends).await {
             tracing::debug!(%error, %original, %peer, "redirected connection ended");
         }
     }
 
-    async fn copy(
-        &self,
-        flow: FlowTuple,
-        PassthroughTarget { addresses, tls, tcp, .. }: &PassthroughTarget<'_>,
-        client: &mut dyn ByteStream,
-        ends: ConnectionEnds,
-    ) -> io::Result<()> {
-        let _client = self.register_flow(SocketOwner::Client, flow)?;
-        let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        for address in *addresses {
-            let within = if addresses.len() == 1 { REDIRECTED_WITHIN } else { CONNECT_WITHIN };
-            match connect_with_keepalive(*address, tcp.keepalive, within).await {
-                Ok(upstream) => {
-                    let _own =
-                        self.register_flow(SocketOwner::Own, FlowTuple::new(upstream.local_addr()?, *address))?;
-                    let counted = ConnectionEnds { upstream: Some(*address), ..ends }.begin();
-                    let mut upstream = match tls {
-                        None => Box::new(upstream),
-                        Some(tls) => tls.start_tls(upstream, Content::Bytes).await?,
-                    };
-                    let until = CloseConditions { idle: tcp.idle_timeout, abort: None };
-                    return copy(client, &mut upstream, until, Some(counted.bytes())).await;
-                }
-                Err(error) => last = error,
-            }
-        }
-        reset_on_close(client.socket());
-        Err(last)
+    async fn copy(&self, flow: FlowTuple, client: &mut dyn ByteStream, ends: ConnectionEnds) -> io::Result<()> {
+        let tcp = TcpSettings::default();
+        let _client = self.register_client(flow)?;
+        let connected = connect_with_keepalive(flow.original, tcp.keepalive, REDIRECTED_WITHIN).await;
+        let mut upstream = connected.inspect_err(|_| reset_on_close(client.socket()))?;
+        let _own = self.register_own(FlowTuple::new(upstream.local_addr()?, flow.original))?;
+        let counted = ends.begin();
+        let until = CloseConditions { idle: tcp.idle_timeout, abort: None };
+        copy(client, &mut upstream, until, Some(counted.bytes())).await
+    }
+
+    /// Records the flow of a client's connection. Fails in a redirection loop.
+    pub(crate) fn register_client(&self, flow: FlowTuple) -> io::Result<Noted<'_>> {
+        self.register_flow(SocketOwner::Client, flow)
+    }
+
+    /// Records the flow of a connection that this proxy has opened. Fails in a redirection loop.
+    pub(crate) fn register_own(&self, flow: FlowTuple) -> io::Result<Noted<'_>> {
+        self.register_flow(SocketOwner::Own, flow)
     }
 
     /// Records a flow of one side.

@@ -45,15 +45,15 @@ impl Netns {
         run("ip", &[&["netns", "exec", &self.0, command], args].concat())
     }
 
-    /// Sets the `/etc/hosts` of the processes that `ip netns exec` starts. The file is overwritten in place, because
-    /// they have it mounted.
+    /// Sets a file in `/etc`, such as `hosts`, for the processes that `ip netns exec` starts. The file is overwritten in
+    /// place, because they have it mounted.
     ///
     /// # Errors
     /// When it cannot be written.
-    pub fn set_hosts(&self, hosts: &str) -> io::Result<()> {
+    pub fn set_etc_file(&self, name: &str, content: &str) -> io::Result<()> {
         let directory = Path::new(NETNS_ETC_DIR).join(&self.0);
         std::fs::create_dir_all(&directory)?;
-        std::fs::write(directory.join("hosts"), hosts)
+        std::fs::write(directory.join(name), content)
     }
 
     /// Moves the calling thread into the namespace permanently. The thread's later sockets and processes are there too,

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use super::Line;
-use crate::harness::Netns;
+use crate::harness::{NameServer, Netns};
 
 /// The sites' own addresses, which all of a site's processes share: 10.78.SITE.0/24.
 const SITES: [u8; 2] = [10, 78];
@@ -146,7 +146,19 @@ impl RoutedWan {
     /// # Panics
     /// When the file cannot be written.
     pub fn set_hosts(&self, site: u8, hosts: &str) {
-        self.site(site).set_hosts(hosts).expect("written");
+        self.site(site).set_etc_file("hosts", hosts).expect("written");
+    }
+
+    /// Starts a DNS server at the router, for the processes that start at `site` from now on.
+    ///
+    /// # Panics
+    /// When the port is taken, or the site's `resolv.conf` cannot be written.
+    pub async fn start_name_server(&self, site: u8) -> NameServer {
+        let [first, second] = LINKS;
+        let address = Ipv4Addr::new(first, second, site, 1);
+        let settings = format!("nameserver {address}\nsearch search.example\noptions ndots:5\n");
+        self.site(site).set_etc_file("resolv.conf", &settings).expect("written");
+        NameServer::start((address, 53).into()).await.expect("the port is free")
     }
 
     /// Gives a site the IPv6 address `fd78:SITE::2`, and returns it.

@@ -1,11 +1,14 @@
 //! The service that a call is for.
 
+use std::fmt;
 use std::sync::{Arc, Weak};
 
 use http::HeaderValue;
 use isthmus_model::service::ServicePort;
 use isthmus_model::view::{Extent, Service, View};
 use parking_lot::Mutex;
+
+use crate::observe::pairs::CalledDestination;
 
 /// A service and one of its ports.
 #[derive(Clone, Debug)]
@@ -21,6 +24,14 @@ pub(crate) struct ServiceDestination {
 }
 
 impl ServiceDestination {
+    /// Returns the name under which calls are counted.
+    pub(crate) fn called(&self) -> CalledDestination {
+        match &self.external {
+            Some(host) => CalledDestination::External(host.clone()),
+            None => CalledDestination::Service(self.service.name.clone()),
+        }
+    }
+
     /// Restricts the destination to `extent`.
     pub(crate) fn for_extent(self, extent: Extent) -> Self {
         let service = self.service.for_extent(extent);
@@ -54,6 +65,16 @@ impl ServiceDestination {
             return None;
         }
         Some(Self { port: present.port_for_caller(self.port.port)?, service: present, ..self.clone() })
+    }
+}
+
+/// Writes the name that users know: the service's, or the external host's.
+impl fmt::Display for ServiceDestination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.external {
+            Some(host) => f.write_str(host),
+            None => self.service.name.fmt(f),
+        }
     }
 }
 

@@ -66,8 +66,8 @@ pub(crate) struct RequestPeer {
 
 impl RequestPeer {
     /// Notes an attempt at `upstream`, which is in `cluster`.
-    pub(crate) fn record_attempt(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
-        self.cluster = Some(cluster.clone());
+    pub(crate) fn record_attempt(&mut self, cluster: Option<&ClusterName>, upstream: &UpstreamKey) {
+        self.cluster = cluster.cloned();
         self.pair = None;
         self.upstream = Some(upstream.address());
         self.attempts = self.attempts.saturating_add(1);
@@ -76,12 +76,12 @@ impl RequestPeer {
     /// Notes the end of an attempt, which need not be the one that began last.
     pub(crate) fn record_attempt_end(
         &mut self,
-        cluster: &ClusterName,
+        cluster: Option<&ClusterName>,
         upstream: &UpstreamKey,
         pair: Option<Arc<Pair>>,
     ) {
-        if self.cluster.as_ref() != Some(cluster) {
-            self.cluster = Some(cluster.clone());
+        if self.cluster.as_ref() != cluster {
+            self.cluster = cluster.cloned();
         }
         self.pair = pair;
         self.upstream = Some(upstream.address());

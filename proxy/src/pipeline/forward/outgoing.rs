@@ -28,7 +28,6 @@ use crate::http::upgrade::{OriginalMethod, Switched};
 use crate::http::{Body, Interims, RequestBody};
 use crate::metrics::ServiceLabels;
 use crate::observe::flow::{BROKEN, NONE};
-use crate::observe::pairs::CalledDestination;
 use crate::observe::trace::{Finished, Trace};
 use crate::pipeline::context::{
     Connection, Error, Exchange, RequestPeer, ServiceDestination, dry_run_authority, is_dry_run, is_grpc,
@@ -287,10 +286,7 @@ impl<'a> UpstreamRequest<'a> {
             is_client: true,
             began,
             ended,
-            service: &destination.external.clone().map_or_else(
-                || CalledDestination::Service(destination.service.name.clone()),
-                CalledDestination::External,
-            ),
+            service: &destination.called(),
             port: destination.port.port,
             flag: if code == 0 { BROKEN } else { NONE },
             method: self.head.method().as_str(),

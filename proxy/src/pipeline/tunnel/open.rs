@@ -28,13 +28,13 @@ use crate::net::ports::PortsExhausted;
 use crate::net::socket::{BoxedStream, ByteStream, Prefixed, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::observe::flow::ConnectionEnds;
-use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
+use crate::observe::pairs::{CallProtocol, Pair, PairEnd};
 use crate::pipeline::affinity::connection_key;
 use crate::pipeline::authorize::{DirectCall, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
 use crate::pipeline::forward::{AttemptError, check_delivery, no_response_error};
-use crate::upstream::application::CONNECT_WITHIN;
+use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{
     AttemptFailure, AttemptPolicy, AttemptStart, Attempts, BalancerContext, Destinations, HedgeState, RetrySafety,
@@ -58,8 +58,20 @@ pub(super) struct UpstreamTunnel {
     _client_permit: Option<ConnectionPermit>,
 }
 
+/// The caller's wishes for an instance without a sidecar.
+#[derive(Clone, Copy)]
+pub(super) struct TunnelOptions {
+    /// The instance to try first, unless it is ejected.
+    pub(super) preferred: Option<SocketAddr>,
+    pub(super) connect_timeout: Duration,
+}
+
+impl TunnelOptions {
+    pub(super) const DEFAULT: Self = Self { preferred: None, connect_timeout: CONNECT_WITHIN };
+}
+
 enum TunnelTransport {
-    /// A stream of a session, which stays leased, or a connection to a sidecar of Istio.
+    /// A stream of a session, which stays leased, or a connection with TLS to a sidecar of Istio or an external host.
     Secured(BoxedStream, Option<Lease>),
     /// A connection to an instance without a sidecar.
     Direct(TcpStream),
@@ -94,6 +106,32 @@ impl UpstreamTunnel {
         copy(&mut client, &mut Prefixed::new(said, stream), self.close_conditions, Some(flow.bytes())).await
     }
 
+    /// Returns the address that was dialed.
+    pub(super) fn upstream(&self) -> SocketAddr {
+        self.pick.key().address()
+    }
+
+    /// Returns the source address of a plaintext connection.
+    pub(super) fn source(&self) -> Option<SocketAddr> {
+        match &self.transport {
+            TunnelTransport::Direct(stream) => stream.local_addr().ok(),
+            TunnelTransport::Secured(..) => None,
+        }
+    }
+
+    /// Begins TLS on a plaintext connection. A failed handshake counts against the upstream.
+    pub(super) async fn start_tls(mut self, tls: Option<ApplicationPool>) -> io::Result<Self> {
+        self.transport = match (self.transport, tls) {
+            (TunnelTransport::Direct(stream), Some(tls)) => {
+                let secured = tls.start_tls(stream, DownstreamProtocol::Bytes).await;
+                let record = |_: &_| self.pick.record_ending(AttemptOutcome::ConnectionBroken, Instant::now());
+                TunnelTransport::Secured(secured.inspect_err(record)?, None)
+            }
+            (unchanged, _) => unchanged,
+        };
+        Ok(self)
+    }
+
     /// Also aborts the connection when `abort` completes.
     pub(super) fn or_abort(self, abort: BoxFuture<'static, ()>) -> Self {
         Self { close_conditions: self.close_conditions.or_abort(Some(abort)), ..self }
@@ -119,7 +157,7 @@ fn connect_failure(error: io::Error) -> AttemptFailure {
 pub(super) async fn open(connection: &Connection, destination: &ServiceDestination) -> Result<UpstreamTunnel, Error> {
     connection.record_example(destination, None, Instant::now());
     let fields = PeerFields { client: connection.peer.unauthenticated_address(), ..PeerFields::default() };
-    open_with(&connection.plane, destination, &fields).await
+    open_with(&connection.plane, destination, &fields, TunnelOptions::DEFAULT).await
 }
 
 /// Opens a byte stream to `destination`, for the client that `fields` describe.
@@ -127,6 +165,7 @@ pub(super) async fn open_with(
     plane: &DataPlane,
     destination: &ServiceDestination,
     fields: &PeerFields,
+    options: TunnelOptions,
 ) -> Result<UpstreamTunnel, Error> {
     memory::admit_stream()?;
     let source = fields.client;
@@ -145,7 +184,7 @@ pub(super) async fn open_with(
     let crowded = |reason| {
         plane.metrics().count_refusal(reason);
         Error::busy(format!(
-            "{name}: this client has as many connections to it as one client may have, or there are too many; close some"
+            "{destination}: this client has as many connections to it as one client may have, or there are too many; close some"
         ))
     };
     let _client_permit = source
@@ -153,7 +192,10 @@ pub(super) async fn open_with(
         .transpose()
         .map_err(crowded)?;
     let take = |kind| {
-        traffic.permits().try_acquire(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")))
+        traffic
+            .permits()
+            .try_acquire(kind, limits)
+            .map_err(|overflow| Error::busy(format!("{destination}: {overflow}")))
     };
     let _permit = take(ResourceKind::Connections)?;
     let _pending = take(ResourceKind::Pending)?;
@@ -165,14 +207,15 @@ pub(super) async fn open_with(
     let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
     let rules = AttemptPolicy { safety: RetrySafety::Connection, retry: None, budget, deadline: None };
     let affinity = connection_key(service, port, source, balancer);
-    let call = BalancerContext { client: source, affinity, ..BalancerContext::default() };
+    let preferred = options.preferred.map(UpstreamKey::Local).filter(|key| !traffic.is_ejected(key, Instant::now()));
+    let call = BalancerContext { client: source, affinity, preferred, ..BalancerContext::default() };
     let mut attempts = Attempts::new(destinations, call, None, rules);
     let stall_signals = Default::default();
     let mut hedged = HedgeState::new(&stall_signals);
     let start = |start, stall_signal| {
         let (AttemptStart::New(mut pick) | AttemptStart::Resend(mut pick)) = start;
         async move {
-            let opened = open_at(plane, destination, fields, site, &mut pick, stall_signal).await;
+            let opened = open_at(plane, destination, fields, options, site, &mut pick, stall_signal).await;
             (pick, opened)
         }
     };
@@ -194,13 +237,13 @@ pub(super) async fn open_with(
             }
             Err(AttemptError::Refused(reason)) => {
                 attempts.record_ending(&pick, AttemptOutcome::Refused);
-                let message = format!("{name} refuses this caller: {reason}");
+                let message = format!("{destination} refuses this caller: {reason}");
                 return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message));
             }
             Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
         }
     }
-    Err(no_response_error(plane, service, attempts.failure()))
+    Err(no_response_error(plane, destination, attempts.failure()))
 }
 
 /// Returns the conditions that close a connection to the instance of `pick`: the idle timeout, and a local instance
@@ -228,6 +271,7 @@ async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,
     fields: &PeerFields,
+    options: TunnelOptions,
     site: &Arc<Site>,
     pick: &mut Pick,
     stall_signal: &StallSignal,
@@ -239,8 +283,8 @@ async fn open_at(
     {
         let ingress = fields.ingress.as_ref();
         let client = fields.client;
-        return open_direct(plane, DirectCall { destination, endpoint, ingress, client, request: None }, *address)
-            .await;
+        let call = DirectCall { destination, endpoint, ingress, client, request: None };
+        return open_direct(plane, call, *address, options.connect_timeout).await;
     }
     let authority =
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
@@ -270,12 +314,13 @@ async fn open_direct(
     plane: &DataPlane,
     call: DirectCall<'_>,
     address: SocketAddr,
+    connect_timeout: Duration,
 ) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
     let observer = plane.observer();
     let DirectCall { destination, endpoint, .. } = &call;
     let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
-    let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(connect_failure)?;
+    let stream = connect_with_keepalive(address, keepalive, connect_timeout).await.map_err(connect_failure)?;
     let (transport, instance) = match istio {
         Some(istio) => {
             let stream = istio.start_tls(stream, DownstreamProtocol::Bytes).await.map_err(undelivered_failure)?;
@@ -283,15 +328,7 @@ async fn open_direct(
         }
         None => (TunnelTransport::Direct(stream), observer.local_instance_end()),
     };
-    let pair = match &destination.external {
-        Some(host) => {
-            observer.outbound_pair(CallProtocol::Tcp, CalledDestination::External(host.clone()), PairEnd::default())
-        }
-        None => observer.outbound_pair(
-            CallProtocol::Tcp,
-            CalledDestination::Service(destination.service.name.clone()),
-            instance,
-        ),
-    };
+    let instance = if destination.external.is_some() { PairEnd::default() } else { instance };
+    let pair = observer.outbound_pair(CallProtocol::Tcp, destination.called(), instance);
     Ok((transport, pair))
 }

@@ -128,6 +128,11 @@ impl PortBalancer {
         ejections
     }
 
+    /// Whether outlier detection has ejected the destination `key`.
+    pub(crate) fn is_ejected(&self, key: &UpstreamKey, now: Instant) -> bool {
+        self.targets.lock().get(key).is_some_and(|target| !target.is_usable(now))
+    }
+
     /// The retry budget.
     pub fn lock_budget(&self) -> MutexGuard<'_, RetryTokens> {
         self.budget.lock()

@@ -41,6 +41,10 @@ impl TrackedTarget {
 }
 
 impl TargetTable {
+    pub(super) fn get(&self, key: &UpstreamKey) -> Option<&UpstreamState> {
+        self.0.get(key).map(|target| &*target.state)
+    }
+
     pub(super) fn values(&self) -> impl Iterator<Item = &Arc<UpstreamState>> {
         self.0.values().map(|target| &target.state)
     }
