@@ -2,26 +2,31 @@
 //!
 //! A redirected TCP check would always succeed, because the sidecar accepts the connection, and a strict sidecar
 //! refuses everything but mutual TLS. The kubelet therefore calls the sidecar's status port, which runs the original
-//! check and returns only its status.
+//! check and returns only its status. A gateway runs the checks of its services with the same code.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, Uri, header};
+use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_wire::grpc_health::HealthCheckRequest;
 use isthmus_wire::grpc_health::health_check_response::ServingStatus;
 use isthmus_wire::grpc_health::health_client::HealthClient;
 use serde::Serialize;
+use tokio::io::AsyncWriteExt;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use crate::http::Body;
 use crate::http::replay::Replay;
+use crate::http::server::DownstreamProtocol;
 use crate::net::grpc;
 use crate::net::ports::PortsExhausted;
+use crate::net::socket::BoxedStream;
 use crate::net::tcp::TcpStream;
 use crate::upstream::application::{AppError, ApplicationPool, Reuse};
+use crate::upstream::over_tls::health_check_pool;
 
 /// The path prefix on the status port: `/app-health/<container>/<kind>`.
 pub const PATH: &str = "/app-health/";
@@ -65,6 +70,12 @@ pub enum AppCheckError {
     Failed(SocketAddr, String),
 }
 
+impl AppCheckError {
+    fn failed(application: SocketAddr, reason: impl ToString) -> Self {
+        Self::Failed(application, reason.to_string())
+    }
+}
+
 impl AppHealthChecks {
     /// Runs the check at `path` of the status port and returns its status. `None` if there is no such check.
     pub(crate) async fn run(&self, path: &str) -> Option<Result<StatusCode, String>> {
@@ -80,31 +91,77 @@ impl AppHealthCheck {
     /// # Errors
     /// The reason why the application did not answer.
     pub async fn run(&self, application: SocketAddr) -> Result<StatusCode, AppCheckError> {
-        let describe = |error: &dyn std::fmt::Display| AppCheckError::Failed(application, error.to_string());
+        self.run_in(&ApplicationPool::default(), application).await
+    }
+
+    /// Like [`run`](Self::run), over TLS with the server `host`. Its certificate is verified only with `policy`.
+    ///
+    /// # Errors
+    /// The reason why the application did not answer.
+    pub async fn run_over_tls(
+        &self,
+        application: SocketAddr,
+        host: &str,
+        policy: Option<&ServerTls>,
+    ) -> Result<StatusCode, AppCheckError> {
+        let alpn: &[&[u8]] = match self {
+            Self { grpc: Some(_), .. } => &[b"h2"],
+            Self { path: Some(_), .. } => &[b"http/1.1"],
+            // A server of another protocol may refuse a handshake that offers HTTP.
+            Self { .. } => &[],
+        };
+        let pool = health_check_pool(host, policy, alpn).map_err(|error| AppCheckError::failed(application, error))?;
+        self.run_in(&pool, application).await
+    }
+
+    async fn run_in(&self, pool: &ApplicationPool, application: SocketAddr) -> Result<StatusCode, AppCheckError> {
         if let Some(service) = &self.grpc {
-            return check_grpc(application, service).await.map_err(|error| describe(&error));
+            let stream = connect(pool, application, DownstreamProtocol::Http2).await?;
+            let scheme = if pool.is_over_tls() { "https" } else { "http" };
+            let origin = format!("{scheme}://{}", self.host().map_or_else(|| application.to_string(), str::to_owned));
+            return check_grpc(stream, &origin, service)
+                .await
+                .map_err(|error| AppCheckError::failed(application, error));
         }
         let Some(path) = &self.path else {
-            return TcpStream::connect(application).await.map(|_| StatusCode::OK).map_err(|error| {
-                PortsExhausted::find_in(&error).map_or_else(|| describe(&error), AppCheckError::NoLocalPort)
-            });
+            let mut stream = connect(pool, application, DownstreamProtocol::Bytes).await?;
+            // Many servers log an error for TLS that ends without `close_notify`.
+            let _ = stream.shutdown().await;
+            return Ok(StatusCode::OK);
         };
+
+        let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let headers: Vec<_> = [("user-agent", "kube-probe/isthmus")].into_iter().chain(own).collect();
         let mut target = HttpCheckTarget { address: application, path: path.clone() };
         for _ in 0..=REDIRECTS_MAX {
-            let answer = self.get(&target).await?;
+            let answer = get_in(pool, target.address, &target.path, &headers).await?;
             let location = answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
-            match location.filter(|_| answer.status().is_redirection()).and_then(|location| target.follow(location)) {
+            let next =
+                location.filter(|_| answer.status().is_redirection()).and_then(|location| target.follow(location));
+            // A redirect to another port leads to plaintext.
+            match next.filter(|next| !pool.is_over_tls() || next.address == application) {
                 Some(next) => target = next,
                 None => return Ok(answer.status()),
             }
         }
-        Err(describe(&format_args!("more than {REDIRECTS_MAX} redirects")))
+        Err(AppCheckError::failed(application, format_args!("more than {REDIRECTS_MAX} redirects")))
     }
 
-    async fn get(&self, HttpCheckTarget { address, path }: &HttpCheckTarget) -> Result<Response<Body>, AppCheckError> {
-        let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        get(*address, path, &[("user-agent", "kube-probe/isthmus")].into_iter().chain(own).collect::<Vec<_>>()).await
+    fn host(&self) -> Option<&str> {
+        self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("host")).map(|(_, host)| host.as_str())
     }
+}
+
+async fn connect(
+    pool: &ApplicationPool,
+    address: SocketAddr,
+    content: DownstreamProtocol,
+) -> Result<BoxedStream, AppCheckError> {
+    let connecting = async { pool.start_tls(TcpStream::connect(address).await?, content).await };
+    connecting.await.map_err(|error| match PortsExhausted::find_in(&error) {
+        Some(exhausted) => AppCheckError::NoLocalPort(exhausted),
+        None => AppCheckError::failed(address, error),
+    })
 }
 
 /// Sends a GET request to the application, on a new connection as the kubelet does.
@@ -113,17 +170,26 @@ pub(crate) async fn get(
     path: &str,
     headers: &[(&str, &str)],
 ) -> Result<Response<Body>, AppCheckError> {
+    get_in(&ApplicationPool::default(), address, path, headers).await
+}
+
+async fn get_in(
+    pool: &ApplicationPool,
+    address: SocketAddr,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Result<Response<Body>, AppCheckError> {
     let mut request = headers.iter().fold(Request::get(path), |request, (name, value)| request.header(*name, *value));
     if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
         request = request.header(header::HOST, address.to_string());
     }
-    let head = request.body(()).map_err(|error| AppCheckError::Failed(address, error.to_string()))?;
+    let head = request.body(()).map_err(|error| AppCheckError::failed(address, error))?;
     let request = || head.clone().map(|()| Body::empty());
     let body = Replay::Whole(Bytes::new(), None);
-    let answer = ApplicationPool::default().send(address, false, Reuse::default(), &body, &request).await;
+    let answer = pool.send(address, false, Reuse::default(), &body, &request).await;
     answer.map_err(|error| match error {
         AppError::NoLocalPort(exhausted) => AppCheckError::NoLocalPort(exhausted),
-        error => AppCheckError::Failed(address, error.to_string()),
+        error => AppCheckError::failed(address, error),
     })
 }
 
@@ -157,9 +223,9 @@ impl HttpCheckTarget {
 }
 
 /// Calls a gRPC server's health service, as the kubelet does.
-async fn check_grpc(application: SocketAddr, service: &str) -> Result<StatusCode, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{application}")).map_err(|error| from_transport(&error))?;
-    let stream = TcpStream::connect(application).await?;
+async fn check_grpc(stream: BoxedStream, origin: &str, service: &str) -> Result<StatusCode, Status> {
+    let origin = origin.parse().map_err(|error| from_transport(&error))?;
+    let endpoint = Endpoint::from_static("http://application").origin(origin);
     let channel = grpc::channel(endpoint, Box::new(stream)).await.map_err(|error| from_transport(&error))?;
     let request = HealthCheckRequest { service: service.to_owned() };
     let answer = HealthClient::new(channel).check(request).await?.into_inner();
@@ -178,7 +244,7 @@ mod tests {
     use hyper_util::service::TowerToHyperService;
     use isthmus_wire::grpc_health::HealthCheckResponse;
     use isthmus_wire::grpc_health::health_server::{Health, HealthServer};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
     use tonic::{Request, Response};
 

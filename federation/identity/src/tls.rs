@@ -52,7 +52,7 @@ pub use peer::TlsPeer;
 pub use pinned::{pinned_client_config, unverified_client_config};
 pub use public::{InlineCertificate, LoadedCertificates, PublicCertificates};
 pub use self_signed::SelfSigned;
-pub use web::{ServerTlsError, server_name, server_tls_config, web_client_config};
+pub use web::{ServerTlsError, server_name, server_tls_config, unverified_web_config, web_client_config};
 
 use crate::clock;
 use crate::error::IdentityError;

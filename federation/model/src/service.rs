@@ -2,6 +2,7 @@
 
 mod export_to;
 pub mod headless;
+mod health_check;
 mod options;
 pub mod selection;
 mod settings;
@@ -9,7 +10,6 @@ mod settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,7 @@ use crate::name::{ClusterName, Label, ServiceName};
 
 pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
+pub use health_check::{CheckKey, HealthProtocol, HealthCheck};
 pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
@@ -191,45 +192,7 @@ pub struct LocalService {
     pub health: Option<Arc<HealthCheck>>,
 }
 
-/// The active health check that a gateway runs against a service's instances.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HealthCheck {
-    /// The path of the GET request. `None`: a TCP connection is enough.
-    pub path: Option<String>,
-    /// The service port to check. Defaults to the first port or, for a check with an HTTP path, the first port that is
-    /// not plain TCP.
-    pub port: Option<u16>,
-    /// The interval between two checks.
-    pub every: Duration,
-    /// The number of consecutive successes after which a failed instance gets requests again.
-    pub healthy: u32,
-    /// The number of consecutive failures after which an instance is unhealthy.
-    pub unhealthy: u32,
-}
-
-/// Identifies the health check of one instance within one service. A result holds only for this key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CheckKey {
-    /// The service.
-    pub service: ServiceName,
-    /// The instance's address, with the port of the check.
-    pub address: SocketAddr,
-    /// See [`HealthCheck::path`].
-    pub path: Option<String>,
-}
-
 impl LocalService {
-    /// Returns the health check of `endpoint` in this `service`. `None` if the service has no check, or the endpoint
-    /// lacks its port.
-    #[must_use]
-    pub fn health_check_key(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<CheckKey> {
-        let HealthCheck { path, port, .. } = self.health.as_deref()?;
-        let is_fit = |port: &&ServicePort| path.is_none() || port.protocol != AppProtocol::Tcp;
-        let first = || self.ports.iter().find(is_fit).or(self.ports.first()).map(|first| first.port);
-        let address = SocketAddr::new(endpoint.address, *endpoint.ports.get(&port.or_else(first)?)?);
-        Some(CheckKey { service: service.clone(), address, path: path.clone() })
-    }
-
     /// The ready endpoints.
     pub fn ready_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().filter(|endpoint| endpoint.ready)

@@ -9,7 +9,8 @@ use std::time::Duration;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::name::ServiceName;
-use isthmus_model::service::{CheckKey, HealthCheck};
+use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::service::{CheckKey, HealthProtocol, HealthCheck, LocalService};
 use isthmus_proxy::app_health::{AppCheckError, AppHealthCheck};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -33,13 +34,32 @@ const CONCURRENT_CHECKS_MAX: usize = 256;
 /// The maximum number of checks. Each pair of service and instance is one check.
 const CHECKS_MAX: usize = 4_096;
 
+/// The settings of one check that may change while its result holds.
+#[derive(Clone, PartialEq, Eq)]
+struct CheckSettings {
+    check: Arc<HealthCheck>,
+    /// The TLS origination of the checked port, by which a check over TLS verifies the certificate.
+    tls_policy: Option<Arc<ServerTls>>,
+}
+
+impl CheckSettings {
+    fn of(catalog: &LocalCatalog, name: &ServiceName, service: &LocalService) -> Option<Self> {
+        let port = service.health_check_port()?;
+        let policy = catalog.traffic.get(name).map(|policy| policy.ports.get(&port).unwrap_or(policy));
+        Some(Self { check: service.health.clone()?, tls_policy: policy.and_then(|policy| policy.tls.clone()) })
+    }
+}
+
 /// Returns the checks that run, with their settings.
-fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>> {
-    let checked = catalog.services.iter().filter_map(|(name, service)| Some((name, service, service.health.as_ref()?)));
+fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, CheckSettings> {
+    let checked = catalog
+        .services
+        .iter()
+        .filter_map(|(name, service)| Some((name, service, CheckSettings::of(catalog, name, service)?)));
     let checks = checked.flat_map(|(name, service, settings)| {
         service
             .ready_endpoints()
-            .filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings)))
+            .filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings.clone())))
     });
     checks.take(CHECKS_MAX).collect()
 }
@@ -94,7 +114,7 @@ impl Health {
 struct HealthChecker {
     key: CheckKey,
     /// Closed when the check is removed.
-    settings: watch::Receiver<Arc<HealthCheck>>,
+    settings: watch::Receiver<CheckSettings>,
     permits: Arc<Semaphore>,
     /// Whether the gateway is starting, and the check has no result yet.
     is_starting: bool,
@@ -106,7 +126,7 @@ impl HealthChecker {
     async fn run(mut self, mut first_round: Option<mpsc::Sender<Infallible>>) {
         let mut known: Option<Health> = None;
         loop {
-            let settings = self.settings.borrow_and_update().clone();
+            let settings = self.settings.borrow_and_update().check.clone();
             let began = Instant::now();
             let attempts = if std::mem::take(&mut self.is_starting) { settings.unhealthy } else { 1 };
             let was_healthy = known.is_some_and(|known| known.is_healthy);
@@ -149,9 +169,23 @@ impl HealthChecker {
 
     async fn run_check(&self) -> Option<bool> {
         let _turn = self.permits.acquire().await;
-        let CheckKey { address, path, .. } = &self.key;
-        let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
-        let answer = Box::pin(timeout(CHECK_TIMEOUT, probe.run(*address))).await;
+        let CheckKey { address, protocol: HealthProtocol { path, grpc, has_tls, host }, .. } = &self.key;
+        let authority = host.iter().map(|host| ("host".to_owned(), authority(host.as_str(), address.port())));
+        let probe = AppHealthCheck {
+            port: address.port(),
+            path: path.clone(),
+            grpc: grpc.clone(),
+            headers: authority.collect(),
+        };
+        let tls_policy = self.settings.borrow().tls_policy.clone();
+        let checking = async {
+            if !has_tls {
+                return probe.run(*address).await;
+            }
+            let server_name = host.as_ref().map_or_else(|| address.ip().to_string(), ToString::to_string);
+            probe.run_over_tls(*address, &server_name, tls_policy.as_deref()).await
+        };
+        let answer = Box::pin(timeout(CHECK_TIMEOUT, checking)).await;
         match answer {
             // 2xx and 3xx pass, as with the kubelet.
             Ok(Ok(status)) => Some(status.is_success() || status.is_redirection()),
@@ -159,6 +193,11 @@ impl HealthChecker {
             Ok(Err(AppCheckError::Failed(..))) | Err(_) => Some(false),
         }
     }
+}
+
+/// Returns the value of `Host`. It omits the usual ports, as clients do, because some servers compare it as text.
+fn authority(host: &str, port: u16) -> String {
+    if matches!(port, 80 | 443) { host.to_owned() } else { format!("{host}:{port}") }
 }
 
 /// Records whether the check `key` passes. Returns whether `health` changed.
@@ -187,7 +226,7 @@ pub(super) async fn run_checks(
 ) {
     let turns = Arc::new(Semaphore::new(CONCURRENT_CHECKS_MAX));
     let mut before: Option<Arc<LocalCatalog>> = None;
-    let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
+    let mut running: BTreeMap<CheckKey, watch::Sender<CheckSettings>> = BTreeMap::new();
     loop {
         let current = catalog.borrow_and_update().clone();
         let mut removed = std::mem::take(&mut running);
@@ -205,7 +244,7 @@ pub(super) async fn run_checks(
                 tokio::spawn(check.run(Some(first_round.clone())));
                 task
             });
-            task.send_if_modified(|settings| std::mem::replace(settings, wanted.clone()) != *wanted);
+            task.send_if_modified(|settings| std::mem::replace(settings, wanted.clone()) != wanted);
             running.insert(key, task);
         }
         drop(first_round);
@@ -228,114 +267,4 @@ pub(super) async fn run_checks(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use isthmus_model::service::{Endpoint, LocalService};
-    use isthmus_model::value::map::OrdMap;
-    use isthmus_tests::harness::pace_clock;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    use super::*;
-
-    const CHECK: HealthCheck =
-        HealthCheck { path: None, port: Some(80), every: Duration::from_secs(1), healthy: 2, unhealthy: 3 };
-
-    #[test]
-    fn health_changes_only_after_threshold_of_consecutive_results() {
-        let now = Instant::now();
-        let after = |answers: &[bool]| {
-            let hear = |known, is_good: &bool| Some(Health::record_result(known, &CHECK, *is_good, now));
-            answers.iter().fold(None, hear).is_some_and(|health| !health.is_healthy)
-        };
-        assert!(after(&[false]) && !after(&[true]), "the first answer decides");
-        assert!(!after(&[true, false, false]) && after(&[true, false, false, false]));
-        assert!(!after(&[true, false, false, true, false, false]), "in a row");
-        assert!(after(&[false, true]) && !after(&[false, true, true]));
-    }
-
-    #[test]
-    fn first_result_after_long_process_pause_bypasses_threshold() {
-        let before = Health::record_result(None, &CHECK, true, Instant::now());
-        assert!(!Health::record_result(Some(before), &CHECK, false, before.at + 60 * CHECK.every).is_healthy);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn catalog_is_published_only_after_its_new_checks_have_results() {
-        pace_clock();
-        let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
-        let [first, second] = listeners.each_ref().map(|listener| {
-            let port = listener.local_addr().expect("bound").port();
-            let endpoint = serde_json::json!({"address": "127.0.0.1", "ports": {"80": port}, "workload": "shop/db", "ready": true});
-            let endpoints = Arc::from([serde_json::from_value(endpoint).expect("an endpoint")]);
-            let service = LocalService { endpoints, health: Some(Arc::new(CHECK)), ..LocalService::default() };
-            Arc::new(LocalCatalog { services: OrdMap::unit("shop/db".parse().expect("valid"), service), ..LocalCatalog::default() })
-        });
-        assert_eq!(new_checks_timeout(&first, &second), REPLACED_CHECKS_TIMEOUT);
-        assert_eq!(new_checks_timeout(&first, &first), NEW_CHECKS_TIMEOUT);
-        assert_eq!(new_checks_timeout(&LocalCatalog::default(), &first), NEW_CHECKS_TIMEOUT);
-        let (source, catalog) = watch::channel(first.clone());
-        let (mut checked, mut health) = crate::probe::start(catalog, Default::default(), Default::default()).await;
-        let has_passed = |health: &LocalHealth, catalog| {
-            wanted_checks(catalog)
-                .keys()
-                .all(|key| health.passed.as_ref().is_some_and(|passed| passed.contains_key(key)))
-        };
-        assert!(has_passed(health.borrow().as_ref(), &first), "at the start");
-        source.send_replace(second.clone());
-        checked.changed().await.expect("running");
-        assert!(has_passed(health.borrow().as_ref(), &second), "after an edit");
-        health.wait_for(|health| !has_passed(health, &first)).await.expect("the old result goes");
-    }
-
-    #[test]
-    fn instances_beyond_the_limit_or_without_the_port_are_reported() {
-        let mut catalog = LocalCatalog::default();
-        for (name, count, port) in [("shop/a", 4_090, 80), ("shop/b", 10, 80), ("shop/c", 1, 81)] {
-            let endpoint = |number: u32| -> Endpoint {
-                let address = Ipv4Addr::from(0x0A00_0000 + number);
-                let ports = BTreeMap::from([(port, port)]);
-                let fields = serde_json::json!({"address": address, "ports": ports, "workload": name, "ready": true});
-                serde_json::from_value(fields).expect("an endpoint")
-            };
-            let endpoints = (0..count).map(endpoint).collect();
-            let health = Some(Arc::new(CHECK));
-            catalog
-                .services
-                .insert(name.parse().expect("valid"), LocalService { endpoints, health, ..LocalService::default() });
-        }
-        let found: Vec<String> = unchecked_instances(&catalog).map(|(name, why)| format!("{name}: {why}")).collect();
-        let [beyond, lacking] = &found[..] else { panic!("{found:?}") };
-        assert!(beyond.starts_with("shop/b: 4 of") && beyond.contains("10.0.0.6: a gateway runs 4096"), "{beyond}");
-        assert!(lacking.starts_with("shop/c: 1 of") && lacking.contains("lacks the port"), "{lacking}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_starting_gateway_tolerates_as_many_failed_checks_as_a_running_one() {
-        pace_clock();
-        for (failures, is_healthy) in [(CHECK.unhealthy - 1, true), (CHECK.unhealthy, false)] {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
-            let port = listener.local_addr().expect("bound").port();
-            tokio::spawn(async move {
-                for number in 0..=failures {
-                    let (mut stream, _) = listener.accept().await.expect("a check");
-                    let _ = stream.read(&mut [0; 1024]).await;
-                    let status = if number < failures { 503 } else { 200 };
-                    let _ =
-                        stream.write_all(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
-                }
-            });
-            let endpoint = serde_json::json!({"address": "127.0.0.1", "ports": {"80": port}, "workload": "shop/db", "ready": true});
-            let service = LocalService {
-                endpoints: Arc::from([serde_json::from_value(endpoint).expect("an endpoint")]),
-                health: Some(Arc::new(HealthCheck { path: Some("/".into()), ..CHECK })),
-                ..LocalService::default()
-            };
-            let services = OrdMap::unit("shop/db".parse().expect("valid"), service);
-            let (_source, catalog) = watch::channel(Arc::new(LocalCatalog { services, ..LocalCatalog::default() }));
-
-            let (_, health) = crate::probe::start(catalog, Default::default(), Default::default()).await;
-            assert_eq!(health.borrow().passed.as_ref().map(OrdMap::len), Some(usize::from(is_healthy)));
-        }
-    }
-}
+mod tests;

@@ -156,7 +156,7 @@ impl ApplicationPool {
     }
 
     /// Whether the TLS ends at the application itself.
-    fn is_over_tls(&self) -> bool {
+    pub(crate) fn is_over_tls(&self) -> bool {
         matches!(self.1.as_deref(), Some(PoolTls::Tls(_)))
     }
 

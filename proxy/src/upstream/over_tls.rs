@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config};
+use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config, unverified_web_config};
 use isthmus_model::rules::server_tls::ServerTls;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -78,6 +78,26 @@ impl TlsApplications {
         let unused = known.extract_if(|_, application| application.idle.measure(false, now) >= UNUSED_TTL);
         unused.for_each(|(_, application)| application.close());
     }
+}
+
+/// Returns a pool for one health check of `host`, which offers the protocols `alpn`. The certificate is verified only
+/// with `policy`.
+///
+/// # Errors
+/// As [`TlsApplications::pool_for_host`].
+pub(crate) fn health_check_pool(
+    host: &str,
+    policy: Option<&ServerTls>,
+    alpn: &[&[u8]],
+) -> Result<ApplicationPool, ServerTlsError> {
+    let config = match policy {
+        Some(policy) => server_tls_config(policy, &system_roots(), alpn)?,
+        None => unverified_web_config(alpn),
+    };
+    let connector = TlsConnector::from(Arc::new(config));
+    let connectors = Connectors { http1: connector.clone(), http2: connector };
+    let name = server_name(policy.and_then(|policy| policy.server_name.as_deref()).unwrap_or(host))?;
+    Ok(ApplicationPool::with_security(PoolTls::Tls(TlsClient { connectors, name })))
 }
 
 /// Evicts an arbitrary entry if the map is full.

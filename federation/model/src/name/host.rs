@@ -1,4 +1,4 @@
-//! The address of a gateway or a proxy: an IP address or a host name, with a port.
+//! Host names, and the address of a gateway or a proxy: an IP address or a host name, with a port.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -11,6 +11,51 @@ use super::is_label;
 
 /// The longest host name (RFC 1035 §2.3.4).
 const NAME_LEN_MAX: usize = 253;
+
+/// An absolute host name, in lower case and without a trailing dot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct HostName(Arc<str>);
+
+/// The error for a string that cannot be parsed as a [`HostName`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a host name: write one such as db.example.com, without a scheme or a port")]
+pub struct HostNameError(String);
+
+impl HostName {
+    /// The name as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for HostName {
+    type Err = HostNameError;
+
+    fn from_str(text: &str) -> Result<Self, HostNameError> {
+        let name = text.to_ascii_lowercase();
+        if is_host_name(&name) {
+            Ok(Self(name.trim_end_matches('.').into()))
+        } else {
+            Err(HostNameError(text.to_owned()))
+        }
+    }
+}
+
+impl TryFrom<String> for HostName {
+    type Error = HostNameError;
+
+    fn try_from(text: String) -> Result<Self, HostNameError> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for HostName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

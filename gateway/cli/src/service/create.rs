@@ -52,8 +52,8 @@ pub(crate) struct Args {
     /// An instance's address. By default, the gateway's own
     #[arg(long, value_name = "IP")]
     at: Vec<IpAddr>,
-    /// Check the instances: a path to GET, or tcp for a connection
-    #[arg(long, value_name = "PATH|tcp")]
+    /// Check the instances: a path to GET, tcp for a connection, tls for a handshake, or grpc
+    #[arg(long, value_name = "PATH|tcp|tls|grpc")]
     health: Option<String>,
     /// The instances have sidecars
     #[arg(long)]

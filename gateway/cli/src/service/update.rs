@@ -88,12 +88,16 @@ fn default_of(field: &str) -> Value {
     }
 }
 
-/// Applies `--health` to a check in the long form, whose port, interval and thresholds have no flag.
+/// Applies `--health` to a check in the long form. The flag chooses the request; the other settings stay.
 fn merge_health(mut check: Value, flag: &Value) -> Value {
-    match (flag.as_str(), check.as_object_mut()) {
-        (None, _) => {}
-        (Some("tcp"), Some(fields)) => drop(fields.remove("path")),
-        (Some(path), Some(fields)) if path.starts_with('/') => drop(fields.insert("path".to_owned(), flag.clone())),
+    let (Some(request), Some(fields)) = (flag.as_str(), check.as_object_mut()) else { return check };
+    fields.remove("path");
+    let grpc = fields.remove("grpc").filter(Value::is_string);
+    match request {
+        "tcp" => drop(fields.remove("tls")),
+        "tls" => drop(fields.insert("tls".to_owned(), true.into())),
+        "grpc" => drop(fields.insert("grpc".to_owned(), grpc.unwrap_or(true.into()))),
+        path if path.starts_with('/') => drop(fields.insert("path".to_owned(), flag.clone())),
         _ => return flag.clone(),
     }
     check
@@ -136,9 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn the_health_flag_changes_only_the_path_of_a_detailed_check() {
+    fn the_health_flag_changes_only_the_request_of_a_detailed_check() {
         let existing = format!("{STATED}health:\n  every: 1s\n  path: /a\n");
-        for (flag, check) in [("/b", r#"{"every":"1s","path":"/b"}"#), ("tcp", r#"{"every":"1s"}"#)] {
+        for (flag, check) in [
+            ("/b", r#"{"every":"1s","path":"/b"}"#),
+            ("tcp", r#"{"every":"1s"}"#),
+            ("tls", r#"{"every":"1s","tls":true}"#),
+            ("grpc", r#"{"every":"1s","grpc":true}"#),
+        ] {
             let updated = update(&existing, &format!("{STATED}health: {flag}\n")).expect(flag);
             assert_eq!(updated.text, format!("{STATED}health: {check}\n"));
         }

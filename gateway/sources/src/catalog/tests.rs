@@ -68,7 +68,7 @@ fn short_form_manifest_defines_a_service() {
     let workload = "shop/reviews".parse().expect("valid");
     assert!(mismatches.is_empty() && reviews.exported && reviews.endpoints.len() == 2, "{mismatches:?}");
     assert!(reviews.endpoints.iter().all(|one| one.sidecar_port == Some(15_006) && one.workload == workload));
-    assert_eq!(reviews.health.as_ref().and_then(|check| check.path.as_deref()), Some("/healthz"));
+    assert_eq!(reviews.health.as_ref().and_then(|check| check.protocol.path.as_deref()), Some("/healthz"));
     let (catalog, _) =
         build_text("service: reviews\nports: {http: 80, grpc: 90}\ninstances: [10.0.7.21]\nexport: false\n");
     let (name, service) = catalog.services.iter().next().expect("one");

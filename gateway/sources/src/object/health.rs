@@ -4,13 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::ingress::read_health_path;
-use isthmus_model::service::{HealthCheck, ServicePort};
+use isthmus_model::service::{HealthProtocol, HealthCheck, ServicePort};
 use serde::Deserialize;
 
 use super::{FieldError, istio};
 
-/// The value that selects a check for which a TCP connection is enough.
-const CONNECTION: &str = "tcp";
 /// The default interval between checks, and its bounds.
 const EVERY: Duration = Duration::from_secs(2);
 const EVERY_MIN: Duration = Duration::from_millis(500);
@@ -24,10 +22,31 @@ const THRESHOLD_MAX: u32 = 100;
 #[serde(deny_unknown_fields)]
 struct HealthCheckSpec {
     path: Option<String>,
+    grpc: Option<GrpcTarget>,
+    #[serde(default)]
+    tls: bool,
+    host: Option<String>,
     port: Option<u16>,
     every: Option<String>,
     healthy: Option<u32>,
     unhealthy: Option<u32>,
+}
+
+/// The value of `grpc`.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum GrpcTarget {
+    WholeServer(bool),
+    Service(String),
+}
+
+impl GrpcTarget {
+    fn into_service_name(self) -> Option<String> {
+        match self {
+            Self::WholeServer(is_on) => is_on.then(String::new),
+            Self::Service(name) => Some(name),
+        }
+    }
 }
 
 /// Reads the annotation of a Service with these ports.
@@ -40,10 +59,13 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
         FieldError { path: vec!["health".to_owned()], ..FieldError::about(text, format!("health check: {reason}")) }
     };
     let written = match text.trim() {
-        CONNECTION => HealthCheckSpec::default(),
+        "tcp" => HealthCheckSpec::default(),
+        "tls" => HealthCheckSpec { tls: true, ..HealthCheckSpec::default() },
+        "grpc" => HealthCheckSpec { grpc: Some(GrpcTarget::WholeServer(true)), ..HealthCheckSpec::default() },
         path if path.starts_with('/') => HealthCheckSpec { path: Some(path.to_owned()), ..HealthCheckSpec::default() },
         mapping => serde_saphyr::from_str(mapping).map_err(|_| {
-            let forms = "write a path such as /healthz, or tcp, or {path: /healthz, port: 9080, every: 2s, healthy: 2, unhealthy: 3}";
+            let forms = "write a path such as /healthz, or tcp, tls or grpc, or \
+                         {path: /healthz, tls: true, port: 9080, every: 2s, healthy: 2, unhealthy: 3}";
             wrong(format!("{text:?} is none: {forms}"))
         })?,
     };
@@ -51,6 +73,11 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     if let Some(path) = written.path.as_ref().filter(|path| !is_path(path)) {
         return Err(wrong(format!("{path:?} is not a path: it must start with / and be ASCII without spaces")));
     }
+    let grpc = written.grpc.and_then(GrpcTarget::into_service_name);
+    if grpc.is_some() && written.path.is_some() {
+        return Err(wrong("it has both path and grpc: remove one".to_owned()));
+    }
+    let host = written.host.map(|host| host.parse()).transpose().map_err(|error| wrong(format!("host: {error}")))?;
     if let Some(port) = written.port.filter(|port| !ports.iter().any(|known| known.port == *port)) {
         return Err(wrong(format!("the service has no port {port}")));
     }
@@ -63,7 +90,8 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     if ![healthy, unhealthy].iter().all(|threshold| (1..=THRESHOLD_MAX).contains(threshold)) {
         return Err(wrong(format!("healthy and unhealthy: 1 to {THRESHOLD_MAX} are possible")));
     }
-    Ok(HealthCheck { path: written.path, port: written.port, every, healthy, unhealthy })
+    let protocol = HealthProtocol { path: written.path, grpc, has_tls: written.tls, host };
+    Ok(HealthCheck { protocol, port: written.port, every, healthy, unhealthy })
 }
 
 /// Reads a gateway's `isthmus.dev/health-path` annotation: the path that DNS services and global load balancers probe.
@@ -86,8 +114,15 @@ mod tests {
     #[test]
     fn health_check_parses_from_a_path_tcp_or_a_mapping() {
         let ports = [ServicePort { name: None, port: 9080, protocol: AppProtocol::Http }];
-        let defaults = HealthCheck { path: None, port: None, every: EVERY, healthy: HEALTHY, unhealthy: UNHEALTHY };
-        let with_path = |path: &str| HealthCheck { path: Some(path.to_owned()), ..defaults.clone() };
+        let protocol = HealthProtocol::default();
+        let defaults = HealthCheck { protocol, port: None, every: EVERY, healthy: HEALTHY, unhealthy: UNHEALTHY };
+        let with = |protocol| HealthCheck { protocol, ..defaults.clone() };
+        let with_path = |path: &str| with(HealthProtocol { path: Some(path.to_owned()), ..HealthProtocol::default() });
+        let grpc = |name: &str| HealthProtocol { grpc: Some(name.to_owned()), ..HealthProtocol::default() };
+        assert_eq!(read("tls", &ports), Ok(with(HealthProtocol { has_tls: true, ..HealthProtocol::default() })));
+        assert_eq!([read("grpc", &ports), read("{grpc: true}", &ports)], [Ok(with(grpc(""))), Ok(with(grpc("")))]);
+        let secured = HealthProtocol { has_tls: true, host: "db.example".parse().ok(), ..grpc("shop.Orders") };
+        assert_eq!(read("{grpc: shop.Orders, tls: true, host: DB.example.}", &ports), Ok(with(secured)));
         assert_eq!(read("tcp", &ports), Ok(defaults.clone()));
         assert_eq!(read(" /healthz?full=1 ", &ports), Ok(with_path("/healthz?full=1")));
         let whole = HealthCheck {
@@ -102,6 +137,8 @@ mod tests {
             ("healthz", "write a path"),
             ("{pfad: /h}", "write a path"),
             ("{path: 'a b'}", "is not a path"),
+            ("{path: /h, grpc: true}", "remove one"),
+            ("{host: 'a:1'}", "is not a host name"),
             ("{port: 1}", "no port 1"),
             ("{every: 1}", "is not a duration"),
             ("{every: 100ms}", "every: between"),

@@ -1,6 +1,7 @@
 //! Tests how the results of probes decide the health of instances.
 
 use super::*;
+use crate::service::HealthProtocol;
 
 #[test]
 fn probe_results_set_endpoint_health_per_port() {
@@ -25,8 +26,8 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
         world.runs(name, true, &[endpoint(21), endpoint(22)]);
         let local = &mut world.catalog.services[&service(name)];
         let every = std::time::Duration::from_secs(1);
-        local.health =
-            Some(Arc::new(HealthCheck { path: Some(path.to_owned()), port: None, every, healthy: 2, unhealthy: 3 }));
+        let protocol = HealthProtocol { path: Some(path.to_owned()), ..HealthProtocol::default() };
+        local.health = Some(Arc::new(HealthCheck { protocol, port: None, every, healthy: 2, unhealthy: 3 }));
         local.options.tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
         [21, 22].map(|host| (local.health_check_key(&service(name), &endpoint(host)).expect("a check"), ()))
     };
