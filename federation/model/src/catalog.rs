@@ -79,9 +79,25 @@ pub struct LocalCatalog {
     /// The namespaces and service imports of a Kubernetes cluster; `None` without Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imports: Option<Imports>,
+    /// The addresses of a Kubernetes cluster's nodes, pods and Services. Empty unless a service has host names, which
+    /// must not resolve to these.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub address_owners: Arc<BTreeMap<IpAddr, AddressOwner>>,
     /// Whether it follows the source.
     #[serde(default)]
     pub freshness: CatalogFreshness,
+}
+
+/// The object that has an address in a Kubernetes cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AddressOwner {
+    /// A pod of this namespace.
+    Pod(Label),
+    /// A Service, as its ClusterIP, external address or load balancer.
+    Service,
+    /// A node.
+    Node,
 }
 
 /// The state that a Kubernetes cluster has for importing services of the federation.
@@ -117,6 +133,18 @@ impl LocalCatalog {
     #[must_use]
     pub fn saved_copy(&self, now: UnixMillis) -> Self {
         Self { freshness: CatalogFreshness::SavedAt(self.freshness.frozen_at().unwrap_or(now)), ..self.clone() }
+    }
+
+    /// Whether gateways probe the instances of `service`, and run its health check. On Kubernetes the kubelet does
+    /// that, except for hosts outside the cluster.
+    #[must_use]
+    pub fn is_probed(&self, service: &LocalService) -> bool {
+        self.imports.is_none() || service.hosts.is_some()
+    }
+
+    /// Returns the services that are [probed](Self::is_probed).
+    pub fn probed_services(&self) -> impl Iterator<Item = (&ServiceName, &LocalService)> {
+        self.services.iter().filter(|(_, service)| self.is_probed(service))
     }
 
     /// Whether any of the selectors can match something in the cluster. Selectors of namespaces and workloads always

@@ -319,6 +319,12 @@ impl Ord for dyn NameParts + '_ {
 }
 
 impl ServiceName {
+    /// Whether this is the Service of the Kubernetes API.
+    #[must_use]
+    pub fn is_kubernetes_api(&self) -> bool {
+        (self.namespace.as_str(), self.name.as_str()) == ("default", "kubernetes")
+    }
+
     /// The global host name: `reviews.shop.svc.clusterset.local`.
     #[must_use]
     pub fn host(&self) -> String {

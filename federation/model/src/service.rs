@@ -3,6 +3,7 @@
 mod export_to;
 pub mod headless;
 mod health_check;
+mod hosts;
 mod options;
 pub mod selection;
 mod settings;
@@ -13,12 +14,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::name::host::HostName;
 use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, Label, ServiceName};
 
 pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
-pub use health_check::{CheckKey, HealthProtocol, HealthCheck};
+pub use health_check::{CheckKey, HealthCheck, HealthProtocol};
+pub use hosts::{HOSTS_PER_SERVICE_MAX, InstanceHosts};
 pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
@@ -96,8 +99,8 @@ pub struct Endpoint {
     /// Service ports that fail the gateway's probes. Only a hint: they are still used if there is no other endpoint.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent: BTreeSet<u16>,
-    /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one. In a
-    /// sidecar, it is set for every endpoint that does not count towards its service's capacity.
+    /// Whether new traffic goes to another address, while open connections stay: this is an additional address of a
+    /// dual-stack pod, or one that has just left its host's DNS answers. In a sidecar, it is set for every endpoint that does not count towards its service's capacity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
     /// Whether the only evidence that the address belongs to an untrusted namespace is that namespace's own
@@ -190,6 +193,12 @@ pub struct LocalService {
     /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
+    /// The host names whose addresses are further instances.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hosts: Option<Arc<InstanceHosts>>,
+    /// The endpoints that a gateway has resolved from these names, each with its name.
+    #[serde(skip)]
+    pub resolved: BTreeMap<IpAddr, HostName>,
 }
 
 impl LocalService {
@@ -206,7 +215,8 @@ impl LocalService {
         Export {
             ports: self.ports.clone(),
             identities: identities.into_iter().take(IDENTITIES_PER_EXPORT_MAX).cloned().collect(),
-            terminated: self.endpoints.iter().any(|e| e.sidecar_port.is_none()),
+            // Host names count even without an address, so that no answer of DNS needs a write to the registry.
+            terminated: self.hosts.is_some() || self.endpoints.iter().any(|e| e.sidecar_port.is_none()),
             settings: self.settings.clone(),
         }
     }

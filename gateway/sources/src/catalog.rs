@@ -61,6 +61,8 @@ pub(crate) struct PodRecord {
     /// The pod's labels, which determine its subsets.
     pub(crate) labels: Arc<BTreeMap<String, String>>,
     pub(crate) addresses: Vec<IpAddr>,
+    /// The addresses of the pod's node.
+    pub(crate) node_addresses: Vec<IpAddr>,
     pub(crate) istio: Option<IstioSidecar>,
 }
 

@@ -35,7 +35,7 @@
 //! readable file. `versions` carries that state over a restart.
 //!
 //! Deliberately unsupported: finding endpoints by selectors and pods (the author of the files also writes the
-//! EndpointSlices), FQDN endpoints, and ports that are not TCP.
+//! EndpointSlices), slices of the type FQDN (a Service lists host names in an annotation), and ports that are not TCP.
 
 mod annotations;
 mod catalog;
@@ -62,6 +62,7 @@ pub use kube::{
     ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES_ANNOTATION, SHARED_SERVICE, SIDECAR_LABEL,
     detached, listener_claims, name_in_istio, of_istio, of_set,
 };
+pub use object::service::EXTERNAL_NAME_ADVICE;
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 pub use object::{ObjectKey, ObjectKind, SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};

@@ -13,6 +13,7 @@ pub(crate) mod extension_policy;
 pub(crate) mod fallback;
 pub(crate) mod health;
 pub(crate) mod http_route;
+mod instance_hosts;
 mod istio;
 pub(crate) mod istio_gateway;
 mod istio_sidecar;

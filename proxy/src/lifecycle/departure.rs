@@ -53,6 +53,7 @@ enum InstanceHealth {
     Unready,
     /// The instance is ready, but fails its probes. It gets connections only if all instances fail their probes.
     FailingProbes,
+    /// It may also be a secondary address, which keeps its connections.
     Serving,
 }
 
@@ -64,7 +65,7 @@ impl InstanceHealth {
         let ready = service.endpoints_at(address).iter().filter(|endpoint| endpoint.ready);
         Some(
             ready
-                .map(|one| if one.has_healthy_port() { Self::Serving } else { Self::FailingProbes })
+                .map(|one| if one.fails_all_probes() { Self::FailingProbes } else { Self::Serving })
                 .max()
                 .unwrap_or(Self::Unready),
         )

@@ -37,7 +37,7 @@ pub struct HealthProtocol {
     /// Whether the connection has TLS.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_tls: bool,
-    /// The name in `Host` and in the TLS handshake. Defaults to the instance's address.
+    /// The name in `Host` and in the TLS handshake. Defaults to the instance's host name, or else its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostName>,
 }
@@ -79,7 +79,10 @@ impl LocalService {
     #[must_use]
     pub fn health_check_key(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<CheckKey> {
         let address = SocketAddr::new(endpoint.address, *endpoint.ports.get(&self.health_check_port()?)?);
-        let protocol = self.health.as_ref()?.protocol.clone();
+        let mut protocol = self.health.as_ref()?.protocol.clone();
+        if protocol != HealthProtocol::default() {
+            protocol.host = protocol.host.or_else(|| self.resolved.get(&endpoint.address).cloned());
+        }
         Some(CheckKey { service: service.clone(), address, protocol })
     }
 }

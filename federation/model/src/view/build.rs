@@ -409,10 +409,11 @@ impl ViewSources {
     /// health check has all its ports marked. Only one address of a dual-stack pod gets traffic, preferably one that
     /// passes its probes.
     pub(super) fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
+        let is_probed = self.catalog.is_probed(local);
         let has_failed = |endpoint: &Endpoint, port: &u16| {
-            self.health.unresponsive.contains(&SocketAddr::new(endpoint.address, *port))
+            is_probed && self.health.unresponsive.contains(&SocketAddr::new(endpoint.address, *port))
         };
-        let passed = self.health.passed.as_ref().filter(|_| local.health.is_some());
+        let passed = self.health.passed.as_ref().filter(|_| is_probed && local.health.is_some());
         let is_healthy = |endpoint: &Endpoint| {
             passed.is_none_or(|passed| {
                 local.health_check_key(name, endpoint).is_some_and(|check| passed.contains_key(&check))

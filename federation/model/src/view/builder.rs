@@ -147,6 +147,7 @@ impl<'a> SourcesChange<'a> {
             freshness: _,
             // The view does not depend on these.
             pull_secrets: _,
+            address_owners: _,
             named_localities: _,
             is_ingress_shared: _,
         } = &*self.now.catalog;

@@ -119,8 +119,9 @@ impl ServiceObjects<'_> {
         Some(LocalService {
             ports: record.ports.clone(),
             endpoints: endpoints.into(),
+            // A label on the namespace `default` must not export the Kubernetes API.
             exported: self.export.is_some()
-                || exporting.is_some_and(|all| all.exports_service(&record.labels) && !is_kubernetes_api(name)),
+                || exporting.is_some_and(|all| all.exports_service(&record.labels) && !name.is_kubernetes_api()),
             is_terminating,
             terminating,
             dual_stack,
@@ -132,6 +133,8 @@ impl ServiceObjects<'_> {
                 ..record.options.clone()
             },
             health: record.health.clone(),
+            hosts: record.hosts.clone(),
+            resolved: BTreeMap::new(),
         })
     }
 
@@ -156,11 +159,6 @@ impl ServiceObjects<'_> {
         }
         (settings != ServiceSettings::default()).then(|| Arc::new(settings))
     }
-}
-
-/// Whether this is the Service of the Kubernetes API, which a label on the namespace `default` must not export.
-fn is_kubernetes_api(service: &ServiceName) -> bool {
-    (service.namespace.as_str(), service.name.as_str()) == ("default", "kubernetes")
 }
 
 /// Maps each service port to its port on the endpoints of `slice`. Ports are matched by name, unnamed with unnamed. A

@@ -3,6 +3,7 @@
 //! Only services with a changed object or pod are joined again. Routes and policies, if there are any, are resolved
 //! after each change.
 
+mod owners;
 mod problems;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,6 +136,10 @@ pub(super) struct KubeIndex {
     route_hosts: RouteHosts,
     /// Whether a route, gateway, external host or policy changed.
     rules_changed: bool,
+    /// Whether a pod changed while the catalog lists the owners of addresses.
+    owners_changed: bool,
+    /// Whether a service of the catalog has instances with host names.
+    has_host_names: bool,
     failures: BTreeMap<WatchedResource, String>,
     metadata_warnings: BTreeMap<WatchedResource, BTreeSet<String>>,
     /// The number of objects per namespace, including ingress objects.
@@ -307,6 +312,7 @@ impl KubeIndex {
     /// Marks each service that has an endpoint on a changed pod.
     fn touch_pod(&mut self, (namespace, name): &PodName) {
         self.rules_changed |= self.has_rules();
+        self.owners_changed |= self.has_host_names;
         let first = ObjectKey { kind: ObjectKind::EndpointSlice, namespace: namespace.clone(), name: String::new() };
         let slices = self
             .objects
@@ -360,7 +366,7 @@ impl KubeIndex {
     /// Returns the current catalog, as the same `Arc` while nothing changes.
     pub(super) fn catalog(&mut self) -> Arc<LocalCatalog> {
         let has_imports = self.catalog.imports.as_ref() == Some(&self.imports);
-        if !self.services.has_changed() && !self.rules_changed && has_imports {
+        if !self.services.has_changed() && !self.rules_changed && !self.owners_changed && has_imports {
             return self.catalog.clone();
         }
         let mut next = LocalCatalog { imports: Some(self.imports.clone()), ..LocalCatalog::clone(&self.catalog) };
@@ -368,6 +374,7 @@ impl KubeIndex {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });
+        self.update_address_owners(&mut next);
         // Policies and routes refer to services, so they are also resolved again when services change.
         if self.has_rules() || self.rules_changed {
             let mut errors = Vec::new();

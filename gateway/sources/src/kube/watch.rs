@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::fmt::Debug;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +95,8 @@ struct PodStatus {
     phase: String,
     #[serde(rename = "podIPs")]
     pod_ips: Vec<PodIp>,
+    #[serde(rename = "hostIPs")]
+    host_ips: Vec<PodIp>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -149,7 +152,7 @@ impl KubeWatcher {
                 let record = service::convert(service, &self.options, warnings)?;
                 let addresses = service.spec.as_ref().and_then(|spec| spec.cluster_ips.as_deref()).unwrap_or_default();
                 let cluster_ips = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-                Ok(Object::Service(ServiceRecord { cluster_ips, ..record }))
+                Ok(Object::Service(ServiceRecord { cluster_ips, external_ips: external_ips(service), ..record }))
             })
         };
         let config = watcher_config().fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
@@ -426,6 +429,14 @@ pub(super) fn read_custom_object(key: &ObjectKey, object: &DynamicObject, option
     ParsedObject { parents: if has_gateways { parents(object) } else { Vec::new() }, stand_in, ..reading }
 }
 
+/// Returns the addresses beside its ClusterIPs at which nodes send connections to a Service's pods.
+fn external_ips(service: &Service) -> Vec<IpAddr> {
+    let stated = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    let assigned = balancer.into_iter().flatten().filter_map(|ingress| ingress.ip.as_ref());
+    stated.chain(assigned).filter_map(|address| address.parse().ok()).collect()
+}
+
 fn pod_name(pod: &WatchedPod) -> Option<PodName> {
     Some((pod.namespace()?.parse().ok()?, pod.name_any()))
 }
@@ -441,8 +452,10 @@ fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<PodRecord> {
     // The address of a node belongs to no namespace.
     let running = running.filter(|_| !pod.spec.host_network);
     let addresses = running.flat_map(|status| &status.pod_ips).filter_map(|address| address.ip.parse().ok());
+    let node = pod.status.iter().flat_map(|status| &status.host_ips);
+    let node_addresses = node.filter_map(|address| address.ip.parse().ok()).collect();
     let istio = IstioSidecar::of(&labels, pod.annotations(), options);
-    Some(PodRecord { service_account, sidecar_port, istio, labels, addresses: addresses.collect() })
+    Some(PodRecord { service_account, sidecar_port, istio, labels, addresses: addresses.collect(), node_addresses })
 }
 
 #[cfg(test)]

@@ -91,7 +91,6 @@ pub(crate) fn convert(
     let service = service.map(|name| label(SERVICE_NAME_LABEL, name)).transpose()?;
     let annotations = slice.metadata.annotations.clone().unwrap_or_default();
     let sidecar_port = annotations.get(SIDECAR_PORT_ANNOTATION).map(|text| sidecar_port(text)).transpose()?;
-    let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
     let ports = ports(slice.ports.as_deref().unwrap_or_default())?;
     let instances = read_endpoints(slice, rules)?;
     let numbers: Vec<_> = ports.values().copied().chain(sidecar_port.map(Some)).collect();
@@ -102,7 +101,7 @@ pub(crate) fn convert(
             format!("endpoint {address} has a port of the gateway itself: give the workload's own address and port");
         return Err(FieldError::about(address.to_string(), reason));
     }
-    let service_account = label(SERVICE_ACCOUNT_ANNOTATION, account)?;
+    let service_account = service_account(&annotations)?;
     let labels = slice.metadata.labels.clone().unwrap_or_default();
     let istio = IstioSidecar::of(&labels, &annotations, rules);
     Ok(SliceRecord { service, ports, sidecar_port, istio, service_account, instances, labels })
@@ -156,6 +155,12 @@ pub(crate) fn convert_endpoints(
 fn is_own(address: IpAddr, ports: &[Option<u16>], own: &OwnListeners) -> bool {
     let mut here = own.iter().flatten().filter(|listener| listener.ip() == address);
     here.any(|listener| ports.iter().any(|port| port.is_none_or(|port| port == listener.port())))
+}
+
+/// Returns the service account that an object's instances run as.
+pub(super) fn service_account(annotations: &BTreeMap<String, String>) -> Result<Label, FieldError> {
+    let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
+    label(SERVICE_ACCOUNT_ANNOTATION, account)
 }
 
 fn sidecar_port(text: &str) -> Result<u16, FieldError> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::ingress::read_health_path;
-use isthmus_model::service::{HealthProtocol, HealthCheck, ServicePort};
+use isthmus_model::service::{HealthCheck, HealthProtocol, ServicePort};
 use serde::Deserialize;
 
 use super::{FieldError, istio};

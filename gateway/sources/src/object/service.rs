@@ -8,14 +8,14 @@ use std::sync::Arc;
 use isthmus_model::name::LABEL_LEN_MAX;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
 use isthmus_model::service::{
-    AppProtocol, ConcurrencyLimit, HealthCheck, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort,
-    ServiceSettings, TransportProtocol, TunnelRules,
+    AppProtocol, ConcurrencyLimit, HealthCheck, InstanceHosts, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX,
+    ServicePort, ServiceSettings, TransportProtocol, TunnelRules,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use super::{FieldError, ReadOptions, health, label};
+use super::{FieldError, ReadOptions, health, instance_hosts, label};
 
 /// With the value `clusterset`, calls to the Service's own name fail over to other clusters while none of its instances
 /// is ready.
@@ -31,6 +31,9 @@ const SUBSET_LABELS_ANNOTATION: &str = "isthmus.dev/subset-labels";
 /// Configures the gateway's health checks of the instances: a path, `tcp`, or `{path: /healthz, port: 9080, every: 2s,
 /// healthy: 2, unhealthy: 3}`.
 pub(crate) const HEALTH_CHECK_ANNOTATION: &str = "isthmus.dev/health-check";
+/// The reason why a Service of type ExternalName is invalid (KEP-1645), with the remedy.
+pub const EXTERNAL_NAME_ADVICE: &str = "a Service of type ExternalName is only a DNS alias, and cannot be exported: to export its \
+    host, write a Service without a selector, with the host in the annotation isthmus.dev/instance-hosts";
 /// The label that subsets usually select by.
 const VERSION_LABEL: &str = "version";
 
@@ -47,6 +50,8 @@ pub(crate) struct ServiceRecord {
     pub(crate) targets: Option<BTreeMap<u16, String>>,
     /// The ClusterIPs, only if the Service comes from the API server: in a file, they may belong to another cluster.
     pub(crate) cluster_ips: Arc<[IpAddr]>,
+    /// Its `externalIPs` and the addresses of its load balancer, likewise.
+    pub(crate) external_ips: Vec<IpAddr>,
     /// The settings that also apply to the Service's imports in other clusters.
     pub(crate) settings: ServiceSettings,
     /// The options that apply only to this cluster.
@@ -55,6 +60,8 @@ pub(crate) struct ServiceRecord {
     pub(crate) subset_labels: Vec<String>,
     /// The health check of the instances.
     pub(crate) health: Option<Arc<HealthCheck>>,
+    /// The instances that are known by a host name.
+    pub(crate) hosts: Option<Arc<InstanceHosts>>,
 }
 
 /// Validates the fields of a Service that are used, by the rules of the API server.
@@ -68,8 +75,7 @@ pub(crate) fn convert(
 ) -> Result<ServiceRecord, FieldError> {
     let spec = service.spec.as_ref().ok_or_else(|| FieldError::new("spec is missing: a Service needs spec.ports"))?;
     if spec.type_.as_deref() == Some("ExternalName") {
-        let reason = "a Service of type ExternalName is only a DNS alias and has no endpoints to call";
-        return Err(FieldError::about("ExternalName", reason));
+        return Err(FieldError::about("ExternalName", EXTERNAL_NAME_ADVICE));
     }
     let given = spec.ports.as_deref().unwrap_or_default();
     if given.len() > PORTS_PER_SERVICE_MAX {
@@ -116,6 +122,8 @@ pub(crate) fn convert(
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
+    let hosts = annotations.map(|annotations| instance_hosts::read(annotations, spec, &pod_labels, warnings));
+    let hosts = hosts.transpose()?.flatten().map(Arc::new);
     let tunnels = tunnel_rules(given, &ports, annotations, warnings);
     let concurrency_limit = concurrency_limit(annotations, warnings);
     let options = LocalOptions { fails_over, tunnels, concurrency_limit, ..LocalOptions::default() };
@@ -125,10 +133,12 @@ pub(crate) fn convert(
         labels,
         pod_labels,
         cluster_ips: Arc::default(),
+        external_ips: Vec::new(),
         settings,
         options,
         subset_labels,
         health,
+        hosts,
     })
 }
 

@@ -13,11 +13,12 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::service::{ConcurrencyLimit, ServiceSettings};
+use isthmus_model::service::{ConcurrencyLimit, InstanceHosts, ServiceSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
+use super::instance_hosts::host_names;
 use super::manifest::type_error;
 use super::service::{CLOSE_CONNECTIONS_ANNOTATION, HEALTH_CHECK_ANNOTATION};
 use super::service_export::{CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
@@ -33,6 +34,7 @@ struct Brief {
     port: Option<PortNumber>,
     #[serde(default)]
     ports: BTreeMap<String, PortNumber>,
+    /// Addresses and host names.
     instances: Vec<String>,
     /// Whether the instances have a sidecar.
     #[serde(default)]
@@ -122,15 +124,20 @@ impl Brief {
             let text = limit.as_str().map_or_else(|| limit.to_string(), str::to_owned);
             service["metadata"]["annotations"][ConcurrencyLimit::ANNOTATION] = text.into();
         }
+        let account = self.service_account.as_deref().unwrap_or(name.as_str());
+        let (addresses, hosts): (Vec<&String>, Vec<&String>) = self.instances.iter().partition(|one| is_address(one));
+        if !hosts.is_empty() {
+            service["metadata"]["annotations"][InstanceHosts::ANNOTATION] = host_list(&hosts, self.sidecar)?.into();
+            service["metadata"]["annotations"][SERVICE_ACCOUNT_ANNOTATION] = account.into();
+        }
         let mut objects = vec![service];
-        let mut annotations =
-            json!({SERVICE_ACCOUNT_ANNOTATION: self.service_account.as_deref().unwrap_or(name.as_str())});
+        let mut annotations = json!({SERVICE_ACCOUNT_ANNOTATION: account});
         if self.sidecar {
             annotations[SIDECAR_PORT_ANNOTATION] = SIDECAR_PORT.to_string().into();
         }
         // Invalid addresses are reported when the EndpointSlice is read.
         let is_ipv6 = |address: &&String| address.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
-        let (v6, v4): (Vec<&String>, Vec<&String>) = self.instances.iter().partition(is_ipv6);
+        let (v6, v4): (Vec<&String>, Vec<&String>) = addresses.into_iter().partition(is_ipv6);
         for (family, addresses) in [("IPv4", v4), ("IPv6", v6)] {
             if addresses.is_empty() {
                 continue;
@@ -167,6 +174,21 @@ impl Brief {
         }
         Ok(objects)
     }
+}
+
+/// Whether an instance is meant as an address, even if that is mistyped.
+fn is_address(instance: &str) -> bool {
+    instance.parse::<IpAddr>().is_ok() || instance.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
+/// Validates host names, and joins them for the annotation.
+fn host_list(hosts: &[&String], has_sidecar: bool) -> Result<String, FieldError> {
+    let names = host_names("instances", hosts.iter().map(|host| host.as_str()))?;
+    if has_sidecar {
+        let reason = "instances with a host name have no sidecar: list their addresses, or remove `sidecar`";
+        return Err(FieldError::about("sidecar", reason));
+    }
+    Ok(Vec::from_iter(names.iter().map(|name| name.as_str())).join(","))
 }
 
 fn deserialize_keeping_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {

@@ -9,6 +9,7 @@ use super::{IndexedObject, KubeIndex};
 use crate::annotations;
 use crate::catalog::service_of;
 use crate::kube::attachment::is_foreign;
+use crate::object::service::EXTERNAL_NAME_ADVICE;
 use crate::object::{ExportMode, Object, ObjectKey, ObjectKind};
 use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems, printable};
 
@@ -55,8 +56,9 @@ impl KubeIndex {
                 continue;
             }
             let is_used = !is_of_service || self.is_exported(key, known);
-            let remarks =
-                known.diagnostics.iter().filter(|(_, error)| is_used || error.reason.contains(annotations::PREFIX));
+            let is_of_annotation =
+                |reason: &str| reason.contains(annotations::PREFIX) && reason != EXTERNAL_NAME_ADVICE;
+            let remarks = known.diagnostics.iter().filter(|(_, error)| is_used || is_of_annotation(&error.reason));
             of_objects.extend(remarks.map(|(severity, error)| (key, *severity, &error.reason, error.cause)));
         }
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));

@@ -95,6 +95,7 @@ fn pod(number: u8, account: &str) -> IndexUpdate {
         sidecar_port: Some(15006),
         labels: Arc::default(),
         addresses: Vec::new(),
+        node_addresses: Vec::new(),
         istio: None,
     };
     IndexUpdate::Pod(("shop".parse().expect("valid"), format!("reviews-{number}")), pod)
@@ -104,6 +105,43 @@ fn index(changes: impl IntoIterator<Item = IndexUpdate>) -> KubeIndex {
     let mut index = KubeIndex::default();
     changes.into_iter().for_each(|change| index.apply(change));
     index
+}
+
+/// The Service `shop/db`, from its manifest.
+fn database(manifest: Value) -> IndexUpdate {
+    let service: Service = from(manifest);
+    let read = |warnings: &mut _| service::convert(&service, &ReadOptions::default(), warnings).map(Object::Service);
+    IndexUpdate::Object(key(ObjectKind::Service, "db"), Box::new(ParsedObject::from_parser(read)))
+}
+
+#[test]
+fn owners_of_addresses_follow_the_pods_only_while_a_service_has_host_names() {
+    let running = |number: u8| {
+        let IndexUpdate::Pod(name, record) = pod(number, "reader") else { panic!("a pod") };
+        let addresses = vec![[10, 0, 0, number].into()];
+        IndexUpdate::Pod(name, PodRecord { addresses, node_addresses: vec![[10, 1, 0, 1].into()], ..record })
+    };
+    let owners = |index: &mut KubeIndex| serde_json::to_value(&index.catalog().address_owners).expect("JSON");
+    let mut index = index([running(1)]);
+    assert_eq!(owners(&mut index), json!({}));
+
+    let annotations = json!({"isthmus.dev/instance-hosts": "db.example"});
+    index.apply(database(json!({"metadata": {"annotations": annotations}, "spec": {"ports": [{"port": 5432}]}})));
+    assert_eq!(owners(&mut index), json!({"10.0.0.1": {"pod": "shop"}, "10.1.0.1": "node"}));
+    index.apply(running(2));
+    assert_eq!(owners(&mut index)["10.0.0.2"], json!({"pod": "shop"}));
+
+    index.apply(IndexUpdate::ObjectGone(key(ObjectKind::Service, "db")));
+    assert_eq!(owners(&mut index), json!({}));
+}
+
+#[test]
+fn external_name_is_a_problem_only_if_it_is_exported() {
+    let mut index = index([database(json!({"spec": {"type": "ExternalName"}}))]);
+    assert_eq!(index.problems().list, []);
+    let export = ParsedObject::from_parser(|_| Ok(Object::ServiceExport(ExportRecord::default())));
+    index.apply(IndexUpdate::Object(key(ObjectKind::ServiceExport, "db"), Box::new(export)));
+    assert!(index.problems().list.iter().any(|problem| problem.reason.contains("isthmus.dev/instance-hosts")));
 }
 
 #[test]
