@@ -173,6 +173,8 @@ trusted_namespaces: ["*"]
 trusted_clusters: []
 # The servers from which token keys and plug-ins may be fetched: names, wildcards or networks. Default: all.
 # fetch_hosts: [idp.example.com, "*.example.org", 10.8.0.0/16]
+# The host names that the Services of untrusted namespaces may have as instances, as NAMESPACE/HOST or HOST. Default: none.
+# instance_hosts: [shop/orders.db.example.com, "books/*.books.example.com"]
 # Trust domains that policies use in place of cluster.local.
 # trustDomainAliases: [corp.example.com]
 # Further labels by which a policy's `selector` means the ingress.

@@ -5,6 +5,7 @@
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`], [`overload`] |
 //! | the end of a call that is open | [`reauthorization`] |
+//! | the host names and addresses that may be instances | [`host_access`] |
 //! | the roles of gateways | [`voters`], [`export_writer`] |
 //! | the peers that a gateway watches, and the paths to them | [`watches`], [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
@@ -15,6 +16,7 @@ pub mod comparison;
 pub mod drain;
 pub mod export_writer;
 pub mod failback;
+pub mod host_access;
 pub mod membership;
 pub mod overload;
 pub mod paths;

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use isthmus_model::decision::host_access::{HostGrant, HostPermissions};
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::pattern::Pattern;
@@ -32,6 +33,8 @@ const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
 const TEAM_FIELDS_MAX: usize = 256;
 /// The most entries in `fetch_hosts`.
 const FETCH_HOSTS_MAX: usize = 256;
+/// The most entries in `instance_hosts`.
+const INSTANCE_HOSTS_MAX: usize = 1_024;
 
 /// The limits for objects of the catalog. They are top-level fields of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -58,12 +61,20 @@ pub struct ObjectSettings {
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fetch_hosts: Option<Arc<[FetchHost]>>,
+    /// The host names that the Services of untrusted namespaces may have as instances.
+    pub instance_hosts: Vec<HostGrant>,
     /// Whether a Service that can be diverted to the gateways lists them as terminating (standby) endpoints before it
     /// needs them.
     pub standby_endpoints: bool,
 }
 
 impl ObjectSettings {
+    /// Returns the permissions for instances with host names.
+    #[must_use]
+    pub fn host_permissions(&self) -> HostPermissions {
+        HostPermissions { trusted: self.trusted_namespaces.clone(), grants: self.instance_hosts.clone() }
+    }
+
     /// Returns the callers that are trusted to forward the identity of the original client.
     #[must_use]
     pub fn trusted_forwarders(&self) -> TrustedForwarders {
@@ -84,8 +95,14 @@ pub(super) fn read(top: &mut ConfigSection<'_>, base: &Path, source: Option<&Cat
         fetch_hosts: top
             .list("fetch_hosts", FETCH_HOSTS_MAX, str::parse)
             .map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
+        instance_hosts: read_instance_hosts(top),
         standby_endpoints: top.value("standby_endpoints", boolean).unwrap_or(true),
     }
+}
+
+fn read_instance_hosts(top: &mut ConfigSection<'_>) -> Vec<HostGrant> {
+    let grants = top.list("instance_hosts", INSTANCE_HOSTS_MAX, str::parse).unwrap_or_default();
+    grants.into_iter().map(|grant| grant.value).collect()
 }
 
 fn read_team_fields(top: &mut ConfigSection<'_>) -> Vec<Pattern> {
@@ -175,6 +192,7 @@ impl fmt::Display for ObjectSettings {
         }
         writeln!(f, "standby_endpoints: {}", self.standby_endpoints)?;
         writeln!(f, "ingress_team_fields: {}", listed(self.ingress_team_fields.iter()))?;
+        writeln!(f, "instance_hosts: {}", listed(self.instance_hosts.iter()))?;
         if let Some(hosts) = &self.fetch_hosts {
             writeln!(f, "fetch_hosts: {}", listed(hosts.iter()))?;
         }

@@ -159,7 +159,7 @@ fn every_problem_is_reported_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, standby_endpoints, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, vip_port, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, overload_protection, data_residency, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, instance_hosts, standby_endpoints, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, vip_port, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, overload_protection, data_residency, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
             ),
             (8, "`dns.upstreams`"),
         ]
@@ -331,6 +331,14 @@ fn fetch_hosts_accepts_host_names_and_cidrs() {
         "{listed}"
     );
     assert!(the_problem("fetch_hosts: ['https://a.example']\n").contains("write a host"));
+}
+
+#[test]
+fn instance_hosts_is_empty_by_default_and_takes_hosts_of_namespaces() {
+    assert_eq!(config("").objects.instance_hosts, []);
+    let listed = config("instance_hosts: [shop/DB.example.com, '*/*.example.org']\n").to_string();
+    assert!(listed.contains(r#"instance_hosts: ["shop/db.example.com", "*.example.org"]"#), "{listed}");
+    assert!(the_problem("instance_hosts: [10.0.0.0/8]\n").contains("write NAMESPACE/HOST"));
 }
 
 #[test]
