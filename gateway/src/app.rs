@@ -5,6 +5,7 @@
 
 mod enroll;
 mod history;
+mod infrastructure;
 mod inputs;
 mod path_discovery;
 mod peer_tasks;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use enroll::{enroll, join_again};
 use futures_util::future::OptionFuture;
+use infrastructure::watch_infrastructure;
 use inputs::{
     bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_certificates,
     watch_services,
@@ -173,7 +175,9 @@ impl RunningGateway {
         tasks.spawn(own_identity.run(handle.clone(), ways, shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
-        let (source, catalog, health, fetched) = watch_services(&config, pod.is_some(), &tasks, &shutdown).await?;
+        let infrastructure = watch_infrastructure(config.clone(), handle.registry(), pod.as_ref(), &tasks, &shutdown);
+        let (source, catalog, health, fetched) =
+            watch_services(&config, pod.is_some(), infrastructure, &tasks, &shutdown).await?;
         let quotas = Quotas::new(handle.status());
         let (peer_table, peers) = watch::channel(Arc::default());
         start_registry_tasks(&handle, member.node, (&config, &catalog, &peers), &tasks, &shutdown);
@@ -196,6 +200,7 @@ impl RunningGateway {
             status: handle.status(),
             standing,
             source: source.state(),
+            catalog: catalog.clone(),
             peers: peers.clone(),
             vips: vips.served(),
             replicas: Arc::new(move || replicating.replicas()),

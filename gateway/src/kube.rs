@@ -56,6 +56,7 @@ use isthmus_model::name::host::HostPort;
 use kube::Client;
 pub use leader::LeaderInputs;
 use leader::{BATCH_DELAY, FailureBackoff};
+pub(crate) use networks::Networks;
 pub(crate) use pods::CallerInstance;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -83,7 +84,7 @@ pub struct InPod {
     pub siblings: Siblings,
     /// The siblings that accept new connections.
     pub ready_siblings: watch::Receiver<Arc<BTreeSet<SocketAddr>>>,
-    networks: watch::Receiver<networks::Networks>,
+    pub(crate) networks: watch::Receiver<Networks>,
     /// The setting `standby_endpoints`.
     has_standby_endpoints: bool,
 }
@@ -135,7 +136,7 @@ impl InPod {
         let port = config.listen.east_west.port();
         let following = siblings::follow(client.clone(), pod.name.clone(), port, addresses, ready);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
-        let (cidrs, networks) = watch::channel(networks::Networks::default());
+        let (cidrs, networks) = watch::channel(Networks::default());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(networks::poll(client.clone(), cidrs)));
         Ok(Self {
             pod,

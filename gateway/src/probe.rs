@@ -3,7 +3,7 @@
 //! A probe is a TCP connection that is closed at once. It detects a workload that died without a change to its
 //! manifest; how well a workload serves is learnt from requests. Only sidecar and HTTP ports are probed: databases and
 //! brokers count such connections as errors, and MariaDB locks out a host that has caused 100 of them. [`health`] runs
-//! the health checks that services configure.
+//! the health checks that services configure. On Kubernetes, both apply only to services with host names.
 
 mod health;
 
@@ -43,7 +43,7 @@ const LOGGED_MAX: usize = 3;
 
 /// Returns the addresses to probe, and whether each is an application behind a sidecar.
 fn probe_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
-    let ports = catalog.services.values().flat_map(|service| {
+    let ports = catalog.probed_services().flat_map(|(_, service)| {
         let http: BTreeSet<u16> =
             service.ports.iter().filter(|port| port.protocol.is_http()).map(|port| port.port).collect();
         service.ready_endpoints().flat_map(move |endpoint| {
@@ -139,17 +139,6 @@ fn log_changes(known: &BTreeSet<SocketAddr>, found: &BTreeSet<SocketAddr>) {
     tracing::info!(failed = found.len(), %silent, %back, "the endpoints that do not answer have changed");
 }
 
-/// Probes nothing, for a source that reports readiness itself, as Kubernetes does.
-#[must_use]
-pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalHealth>> {
-    let (publish, watch) = watch::channel(Arc::default());
-    tokio::spawn(async move {
-        shutdown.cancelled().await;
-        drop(publish);
-    });
-    watch
-}
-
 /// Runs probes and health checks until `shutdown`. Returns the catalog for the view, and the results. Each version of
 /// `catalog` is passed on only after its new checks have run; otherwise the gateway would report to its sidecars and
 /// peers that no instance is healthy. `failed` begins with the failures of the last run, and gets each change.
@@ -206,6 +195,10 @@ async fn run_probes(
         });
         drop(first_round.take());
         sleep_about(INTERVAL).await;
+        // Most gateways on Kubernetes have nothing to probe, and need not wake up for that.
+        if addresses.is_empty() && catalog.clone().changed().await.is_err() {
+            return;
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::replicas::Replicas;
 use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::registry::Registry;
@@ -67,6 +68,8 @@ pub struct AdminState {
     pub standing: watch::Receiver<IdentityStatus>,
     /// This cluster's catalog and its problems.
     pub source: watch::Receiver<Arc<SourceState>>,
+    /// That catalog as the view has it, with the instances of host names.
+    pub catalog: watch::Receiver<Arc<LocalCatalog>>,
     /// The health that other gateways report.
     pub peers: watch::Receiver<Arc<PeerTable>>,
     /// The state of the listeners on virtual addresses.

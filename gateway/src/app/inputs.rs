@@ -10,6 +10,7 @@ use isthmus_federation::own_identity::PeerDialOptions;
 use isthmus_federation::{Handle, ReplicaOptions, publish};
 use isthmus_identity::LiveIdentity;
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::decision::host_access::ClusterInfrastructure;
 use isthmus_model::health::{LocalHealth, PeerTable};
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
@@ -17,6 +18,7 @@ use isthmus_proxy::net::accept::BindError;
 use isthmus_proxy::net::accept::RedirectedPort;
 use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, Metrics};
+use isthmus_resolver::Resolver;
 use isthmus_settings::registry::{Timing, Voting};
 use isthmus_sources::{ObjectSource, ReadOptions, SourceState};
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -28,12 +30,13 @@ use crate::east_west::EastWestListener;
 use crate::expiry::HeldCertificates;
 use crate::fetch::FetchAllowlist;
 use crate::fetch::problems::FetchProblems;
+use crate::hosts::HostInputs;
 use crate::kube::InPod;
 use crate::paths::{GatewayConnector, PathTable};
 use crate::state::Fetched;
 use crate::state_file::StateFile;
 use crate::vips::VipBinding;
-use crate::{plugins, probe, token_keys};
+use crate::{hosts, plugins, probe, token_keys};
 
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";
@@ -136,6 +139,7 @@ pub(super) fn vip_bindings(
 pub(super) async fn watch_services(
     config: &GatewayConfig,
     is_in_pod: bool,
+    infrastructure: SharedWatch<ClusterInfrastructure>,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<(ObjectSource, SharedWatch<LocalCatalog>, SharedWatch<LocalHealth>, Fetched)> {
@@ -152,6 +156,9 @@ pub(super) async fn watch_services(
     let allow_loopback = is_loopback(config.listen.east_west.ip());
     let servers = FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() };
     let problems = FetchProblems::default();
+    let permissions = config.objects.host_permissions();
+    let inputs = HostInputs { resolver: Resolver::default(), permissions, infrastructure, problems: problems.clone() };
+    let catalog = hosts::resolved(catalog, inputs, &config.data_dir, tasks, shutdown).await;
     let unknown_keys = Arc::default();
     let (catalog, token_keys) = token_keys::resolved(
         catalog,
@@ -165,15 +172,10 @@ pub(super) async fn watch_services(
     .await;
     let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
-    let (catalog, health) = match &config.source {
-        CatalogSource::Manifests(_) => {
-            let file = StateFile::new(&config.data_dir, PROBES_FILE);
-            let failed = watch::Sender::new(file.load());
-            tasks.spawn(shutdown.clone().run_until_cancelled_owned(file.save_changes(failed.subscribe())));
-            probe::start(catalog, failed, shutdown.clone()).await
-        }
-        CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
-    };
+    let file = StateFile::new(&config.data_dir, PROBES_FILE);
+    let failed = watch::Sender::new(file.load());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(file.save_changes(failed.subscribe())));
+    let (catalog, health) = probe::start(catalog, failed, shutdown.clone()).await;
     Ok((source, catalog, health, Fetched { programs, token_keys, unknown_keys, problems }))
 }
 

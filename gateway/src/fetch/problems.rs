@@ -1,4 +1,4 @@
-//! Objects that refer to something which cannot be fetched.
+//! Objects that refer to something which cannot be fetched or resolved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

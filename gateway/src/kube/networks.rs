@@ -1,5 +1,8 @@
-//! Polls the cluster's Service and pod CIDRs. Sidecars need them while no gateway is reachable.
+//! Polls the cluster's Service and pod CIDRs, and the addresses of its nodes. Sidecars need the CIDRs while no gateway
+//! is reachable.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -23,10 +26,12 @@ const POD_CIDRS_MAX: usize = 256;
 
 /// The address ranges, as far as they are known.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Networks {
-    pub(super) services: Vec<String>,
+pub(crate) struct Networks {
+    pub(crate) services: Vec<IpNet>,
     /// Empty if the network plug-in assigns addresses by itself, as on EKS.
-    pub(super) pods: Vec<String>,
+    pub(crate) pods: Vec<IpNet>,
+    /// The internal and external addresses of the nodes.
+    pub(crate) nodes: BTreeSet<IpAddr>,
 }
 
 /// Polls and publishes the CIDRs. Never returns.
@@ -41,7 +46,8 @@ pub(super) async fn poll(client: Client, publish: watch::Sender<Networks>) {
     };
     let pods = async {
         loop {
-            wait_for_next_poll(pod_cidrs(&client).await.map(|found| publish.send_modify(|all| all.pods = found))).await;
+            let listed = list_nodes(&client).await;
+            wait_for_next_poll(listed.map(|found| publish.send_modify(|all| (all.pods, all.nodes) = found))).await;
         }
     };
     tokio::join!(services, pods);
@@ -52,16 +58,19 @@ async fn wait_for_next_poll(listed: Result<(), Error>) {
     sleep(if listed.is_ok() { POLL_INTERVAL } else { RETRY_PAUSE }).await;
 }
 
-async fn service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
+async fn service_cidrs(client: &Client) -> Result<Vec<IpNet>, Error> {
     match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
         Err(Error::Api(status)) if status.code == StatusCode::NOT_FOUND => probe_service_cidrs(client).await,
-        list => Ok(list?.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten().collect()),
+        list => {
+            let written = list?.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten();
+            Ok(written.filter_map(|network| network.parse().ok()).collect())
+        }
     }
 }
 
 /// Finds the Service CIDRs on Kubernetes before 1.33, which has no ServiceCIDR API. Dry-runs a Service with an
 /// out-of-range ClusterIP, and reads the valid range from the error (`pkg/registry/core/service/ipallocator`).
-async fn probe_service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
+async fn probe_service_cidrs(client: &Client) -> Result<Vec<IpNet>, Error> {
     let services = Api::<Service>::namespaced(client.clone(), NAMESPACE);
     let mut ranges = Vec::new();
     // Addresses for documentation (RFC 5737, RFC 3849).
@@ -73,23 +82,29 @@ async fn probe_service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
             created => drop(created?),
         }
     }
-    Ok(ranges.iter().map(IpNet::to_string).collect())
+    Ok(ranges)
 }
 
 fn cidr_from_error(refusal: &str) -> Option<IpNet> {
     refusal.rsplit_once("The range of valid IPs is ")?.1.parse().ok()
 }
 
-async fn pod_cidrs(client: &Client) -> Result<Vec<String>, Error> {
+/// Returns the pod CIDRs and the addresses of all nodes.
+async fn list_nodes(client: &Client) -> Result<(Vec<IpNet>, BTreeSet<IpAddr>), Error> {
     let mut page = ListParams::default().limit(NODES_PER_PAGE);
     let mut networks = Vec::new();
+    let mut addresses = BTreeSet::new();
     loop {
         let list = Api::<Node>::all(client.clone()).list(&page).await?;
-        let written = list.items.into_iter().filter_map(|node| node.spec?.pod_cidrs).flatten();
-        networks.extend(written.filter_map(|network| network.parse::<IpNet>().ok()));
+        for node in list.items {
+            let written = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
+            networks.extend(written.iter().filter_map(|network| network.parse::<IpNet>().ok()));
+            let own = node.status.and_then(|status| status.addresses).unwrap_or_default();
+            addresses.extend(own.iter().filter_map(|own| own.address.parse::<IpAddr>().ok()));
+        }
         page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
         if page.continue_token.is_none() {
-            return Ok(IpNet::aggregate(&networks).iter().take(POD_CIDRS_MAX).map(IpNet::to_string).collect());
+            return Ok((IpNet::aggregate(&networks).into_iter().take(POD_CIDRS_MAX).collect(), addresses));
         }
     }
 }
@@ -119,6 +134,9 @@ mod tests {
     #[tokio::test]
     async fn service_range_is_read_from_dry_run_error_without_service_cidr_api() {
         let client = Client::new(tower::service_fn(old_server), "default");
-        assert_eq!(service_cidrs(&client).await.expect("answered"), ["10.96.0.0/16"]);
+        assert_eq!(
+            service_cidrs(&client).await.expect("answered"),
+            ["10.96.0.0/16".parse::<IpNet>().expect("a network")]
+        );
     }
 }

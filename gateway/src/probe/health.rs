@@ -10,7 +10,8 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::server_tls::ServerTls;
-use isthmus_model::service::{CheckKey, HealthProtocol, HealthCheck, LocalService};
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::service::{CheckKey, HealthCheck, HealthProtocol, LocalService};
 use isthmus_proxy::app_health::{AppCheckError, AppHealthCheck};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -25,6 +26,8 @@ const NEW_CHECKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout if all checks of a running service are new. Without their results, the cluster would report that the
 /// service has no healthy instance, which opens its standby.
 const REPLACED_CHECKS_TIMEOUT: Duration = CHECK_TIMEOUT.saturating_add(NEW_CHECKS_TIMEOUT);
+/// How long the services that are not probed wait too. Most checks answer sooner, and a change then applies as a whole.
+const OTHER_SERVICES_DELAY: Duration = Duration::from_millis(100);
 /// The pause before a starting gateway repeats a failed check.
 const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the results of removed checks are kept, so that the view can apply the next catalog first.
@@ -32,7 +35,7 @@ const RESULT_REMOVAL_DELAY: Duration = Duration::from_millis(100);
 /// The most concurrent checks.
 const CONCURRENT_CHECKS_MAX: usize = 256;
 /// The maximum number of checks. Each pair of service and instance is one check.
-const CHECKS_MAX: usize = 4_096;
+const CHECKS: SharedLimit = SharedLimit { limit: 4_096, unit: "health checks" };
 
 /// The settings of one check that may change while its result holds.
 #[derive(Clone, PartialEq, Eq)]
@@ -53,28 +56,32 @@ impl CheckSettings {
 /// Returns the checks that run, with their settings.
 fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, CheckSettings> {
     let checked = catalog
-        .services
-        .iter()
+        .probed_services()
         .filter_map(|(name, service)| Some((name, service, CheckSettings::of(catalog, name, service)?)));
     let checks = checked.flat_map(|(name, service, settings)| {
         service
             .ready_endpoints()
             .filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings.clone())))
     });
-    checks.take(CHECKS_MAX).collect()
+    let mut checks: BTreeMap<CheckKey, CheckSettings> = checks.collect();
+    if checks.len() > CHECKS.limit {
+        let admitted = CHECKS.admit(checks.keys().map(|key| (&key.service.namespace, key.clone(), 1)));
+        checks.retain(|key, _| admitted.contains(key));
+    }
+    checks
 }
 
 /// Returns the services with instances whose check never runs, each with the reason and the remedy.
 pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item = (&ServiceName, String)> {
     let running = wanted_checks(catalog);
-    catalog.services.iter().filter(|(_, service)| service.health.is_some()).filter_map(move |(name, service)| {
+    catalog.probed_services().filter(|(_, service)| service.health.is_some()).filter_map(move |(name, service)| {
         let checks =
             service.ready_endpoints().map(|endpoint| (endpoint.address, service.health_check_key(name, endpoint)));
         let mut unchecked =
             checks.filter(|(_, check)| !check.as_ref().is_some_and(|check| running.contains_key(check)));
         let (address, check) = unchecked.next()?;
         let why = match check {
-            Some(_) => format!("a gateway runs {CHECKS_MAX} checks at most; remove `health` from some services"),
+            Some(_) => format!("a gateway runs {} checks at most; remove `health` from some services", CHECKS.limit),
             None => "the instance lacks the port of the health check; add it, or check another port".to_owned(),
         };
         let count = unchecked.count() + 1;
@@ -210,8 +217,17 @@ fn set_passed(health: &mut Arc<LocalHealth>, key: &CheckKey, has_passed: bool) -
 fn new_checks_timeout(before: &LocalCatalog, next: &LocalCatalog) -> Duration {
     let running = wanted_checks(before);
     let wanted = wanted_checks(next);
-    let still_checked: BTreeSet<_> =
-        wanted.keys().filter(|key| running.contains_key(key)).map(|key| &key.service).collect();
+    // A draining address takes no new calls, so its result does not bridge the wait.
+    let takes_calls = |key: &CheckKey| {
+        let mut endpoints = next.services.get(&key.service).into_iter().flat_map(|service| service.endpoints.iter());
+        endpoints.any(|endpoint| endpoint.address == key.address.ip() && endpoint.accepts_traffic())
+    };
+    let mut still_checked = BTreeSet::new();
+    for key in wanted.keys().filter(|key| running.contains_key(key)) {
+        if !still_checked.contains(&key.service) && takes_calls(key) {
+            still_checked.insert(&key.service);
+        }
+    }
     let had_instances = |name| before.services.get(name).is_some_and(|service| !service.endpoints.is_empty());
     let is_replaced = wanted.keys().any(|key| !still_checked.contains(&key.service) && had_instances(&key.service));
     if is_replaced { REPLACED_CHECKS_TIMEOUT } else { NEW_CHECKS_TIMEOUT }
@@ -229,6 +245,7 @@ pub(super) async fn run_checks(
     let mut running: BTreeMap<CheckKey, watch::Sender<CheckSettings>> = BTreeMap::new();
     loop {
         let current = catalog.borrow_and_update().clone();
+        let is_first = before.is_none();
         let mut removed = std::mem::take(&mut running);
         let (first_round, mut ended) = mpsc::channel(1);
         for (key, wanted) in wanted_checks(&current) {
@@ -238,7 +255,7 @@ pub(super) async fn run_checks(
                     key: key.clone(),
                     settings,
                     permits: turns.clone(),
-                    is_starting: before.is_none(),
+                    is_starting: is_first,
                     publish: publish.clone(),
                 };
                 tokio::spawn(check.run(Some(first_round.clone())));
@@ -252,8 +269,13 @@ pub(super) async fn run_checks(
             .replace(current.clone())
             .map_or(STARTUP_CHECKS_TIMEOUT, |before| new_checks_timeout(&before, &current));
         // After the timeout, the remaining instances count as unhealthy.
-        let _ = timeout(patience, ended.recv()).await;
-        release.send_replace(current);
+        let results = timeout(patience, ended.recv());
+        if current.imports.is_some() && !is_first {
+            release_other_services_until(results, catalog.clone(), &current, &release).await;
+        } else {
+            let _ = results.await;
+            release.send_replace(current);
+        }
         if !removed.is_empty() {
             sleep(RESULT_REMOVAL_DELAY).await;
         }
@@ -264,6 +286,49 @@ pub(super) async fn run_checks(
             return;
         }
     }
+}
+
+/// Waits for the `results` of the new checks in `checked`, and then releases that. Only the probed services wait: on
+/// Kubernetes, one team's slow host must not delay the pods of all others.
+async fn release_other_services_until(
+    results: impl Future,
+    mut catalog: watch::Receiver<Arc<LocalCatalog>>,
+    checked: &Arc<LocalCatalog>,
+    release: &watch::Sender<Arc<LocalCatalog>>,
+) {
+    let released = release.borrow().clone();
+    let mut latest = checked.clone();
+    let releasing = async {
+        sleep(OTHER_SERVICES_DELAY).await;
+        loop {
+            latest = catalog.borrow_and_update().clone();
+            release.send_replace(with_probed_services_of(&latest, &released));
+            if catalog.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = results => {}
+        () = releasing => {}
+    }
+    release.send_replace(with_probed_services_of(&latest, checked));
+}
+
+/// Returns `latest`, with each of its probed services as `earlier` has it.
+fn with_probed_services_of(latest: &Arc<LocalCatalog>, earlier: &Arc<LocalCatalog>) -> Arc<LocalCatalog> {
+    if Arc::ptr_eq(latest, earlier) {
+        return latest.clone();
+    }
+    let mut merged = LocalCatalog::clone(latest);
+    for (name, _) in latest.probed_services() {
+        match earlier.services.get(name) {
+            Some(service) => merged.services.insert(name.clone(), service.clone()),
+            None => merged.services.remove(name),
+        };
+    }
+    Arc::new(merged)
 }
 
 #[cfg(test)]

@@ -238,6 +238,7 @@ impl World {
             registry: publish.subscribe(),
             status: watch::Sender::new(status()).subscribe(),
             source: watch::Sender::new(Arc::new(source())).subscribe(),
+            catalog: watch::Sender::new(Arc::new(catalog())).subscribe(),
             peers: watch::Sender::new(Arc::new(peers())).subscribe(),
             vips: watch::Sender::new(Arc::new(served())).subscribe(),
             proposals,

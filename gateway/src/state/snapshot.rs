@@ -32,6 +32,7 @@ use isthmus_config::{CatalogSource, GatewayConfig};
 use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::status::Role;
 use isthmus_federation::{Handle, RegistryStatus};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
@@ -65,6 +66,8 @@ pub(crate) struct GatewaySnapshot {
     pub(crate) status: RegistryStatus,
     standing: IdentityStatus,
     pub(crate) source: Arc<SourceState>,
+    /// The catalog with the instances of host names.
+    catalog: Arc<LocalCatalog>,
     pub(crate) peers: Arc<PeerTable>,
     pub(crate) vips: Arc<BoundListeners>,
     pub(crate) now: UnixMillis,
@@ -111,6 +114,7 @@ impl AdminState {
             status: self.status.borrow().clone(),
             standing: self.standing.borrow().clone(),
             source: self.source.borrow().clone(),
+            catalog: self.catalog.borrow().clone(),
             peers: self.peers.borrow().clone(),
             vips: self.vips.borrow().clone(),
             now,
@@ -260,7 +264,7 @@ impl GatewaySnapshot {
         let others =
             others.chain(self.instance_problems()).chain(self.declaration_problems()).chain(self.withheld_exports());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
-        let unchecked = (!is_api).then(|| unchecked_instances(&self.source.catalog)).into_iter().flatten();
+        let unchecked = unchecked_instances(&self.catalog);
         let others = others.chain(unchecked.map(|(name, why)| problem(format!("service {name}"), "error", &why)));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
             about: is_api.then(|| "kubernetes".to_owned()),

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use isthmus_api::{Problems, Service, Services, Status};
+use isthmus_model::name::host::HostName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_sources::{ProblemSeverity, ReadOptions};
 use serde_json::{Value, json};
@@ -29,7 +30,9 @@ Examples:
   isthmus service create shop/reviews --port http=9080 --port grpc=9090 \\
     --at 10.0.7.21 --at 10.0.7.22 --sidecar
   # A database, for this cluster only
-  isthmus service create shop/db --port tcp=5432 --at 10.0.7.30 --health tcp --private";
+  isthmus service create shop/db --port tcp=5432 --at 10.0.7.30 --health tcp --private
+  # A managed database, by its host name
+  isthmus service create shop/orders --port postgres=5432 --at orders.db.example.com --health tcp";
 
 pub(super) const DELETE_EXAMPLES: &str = "\
 Examples:
@@ -49,9 +52,9 @@ pub(crate) struct Args {
     /// Its port. Several need names, which can say the protocol: http=9080, grpc=9090, tcp=5432
     #[arg(long, value_name = "[NAME=]PORT", required = true)]
     port: Vec<PortArgument>,
-    /// An instance's address. By default, the gateway's own
-    #[arg(long, value_name = "IP")]
-    at: Vec<IpAddr>,
+    /// An instance's address or host name. By default, the gateway's own address
+    #[arg(long, value_name = "HOST", value_parser = instance)]
+    at: Vec<String>,
     /// Check the instances: a path to GET, tcp for a connection, tls for a handshake, or grpc
     #[arg(long, value_name = "PATH|tcp|tls|grpc")]
     health: Option<String>,
@@ -77,6 +80,15 @@ impl FromStr for PortArgument {
     }
 }
 
+/// Returns an address or a host name in its usual spelling.
+fn instance(text: &str) -> Result<String, String> {
+    let address = text.parse::<IpAddr>().map(|address| address.to_string());
+    let spelled = address.or_else(|_| text.parse::<HostName>().map(|name| name.to_string()));
+    spelled.map_err(|_| {
+        "write an address or a host name, such as 10.0.7.21 or db.example.com, and its port in --port".to_owned()
+    })
+}
+
 impl Args {
     /// The manifest, in the short form.
     fn manifest(&self, service: &ServiceName, own: IpAddr) -> Result<String, CliError> {
@@ -91,7 +103,7 @@ impl Args {
                 format!("ports: {{{}}}\n", named.join(", "))
             }
         };
-        let instances = if self.at.is_empty() { vec![own] } else { self.at.clone() };
+        let instances = if self.at.is_empty() { vec![own.to_string()] } else { self.at.clone() };
         let health = self.health.as_ref().map(|health| format!("health: {}\n", json!(health))).unwrap_or_default();
         let sidecar = if self.sidecar { "sidecar: true\n" } else { "" };
         let private = if self.private { "export: false\n" } else { "" };
@@ -256,7 +268,9 @@ mod tests {
         let expected = "service: shop/db\nports: {tcp: 5432, http: 80}\ninstances: [\"10.0.7.1\",\"fd00::1\"]\nsidecar: true\nexport: false\n";
         let args = "shop/db --port tcp=5432 --port http=80 --at 10.0.7.1 --at fd00::1 --sidecar --private";
         assert_eq!(written(args).as_deref(), Ok(expected));
+        assert!(written("db --port 1 --at DB.example.com.").is_ok_and(|text| text.contains(r#"["db.example.com"]"#)));
         for (args, why) in [
+            ("db --port 1 --at db.example.com:1", "its port in --port"),
             ("reviews --port 0", "not a port"),
             ("reviews --port 1 --port 2", "need names"),
             ("a/b/c --port 1", "a/b/c"),

@@ -3,6 +3,7 @@
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::registry::import::describe_conflicts;
+use isthmus_sources::EXTERNAL_NAME_ADVICE;
 use serde_json::Value;
 
 use crate::kube::status::{StatusCondition, serialize_conditions};
@@ -15,7 +16,7 @@ pub(super) enum ExportState {
     WithoutTcp,
     /// The cluster is drained.
     Drained,
-    /// An annotation cannot be read, for this reason.
+    /// An annotation cannot be read or is not permitted, for this reason.
     Invalid(String),
     /// No Service has the export's name.
     NoService,
@@ -37,7 +38,7 @@ pub(super) fn status(
         ExportState::Service | ExportState::WithoutTcp | ExportState::Drained => (true, "Valid", ""),
         ExportState::Invalid(reason) => (false, "InvalidAnnotation", reason.as_str()),
         ExportState::NoService => (false, "NoService", "there is no Service of this name"),
-        ExportState::ExternalName => (false, "InvalidServiceType", "a Service of type ExternalName cannot be exported"),
+        ExportState::ExternalName => (false, "InvalidServiceType", EXTERNAL_NAME_ADVICE),
     };
     let is_offered = offers.is_some_and(|offers| offers.get(cluster).is_some());
     let drained = format!("only this cluster calls it, until `isthmus cluster drain {cluster} --undo`");

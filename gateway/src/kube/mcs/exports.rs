@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_config::kube::MANAGER;
+use isthmus_model::decision::host_access::HostPermissions;
 use isthmus_model::name::ServiceName;
 use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 use k8s_openapi::api::core::v1::Service;
@@ -23,7 +24,12 @@ const ABSENT_FOR: Duration = Duration::from_secs(30);
 type Absent = BTreeMap<ServiceName, (Instant, ExportState)>;
 
 /// Returns the state of an export, or `None` if the catalog has no such exported Service.
-fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Option<ExportState> {
+fn local_state(
+    name: &ServiceName,
+    source: &SourceState,
+    permissions: &HostPermissions,
+    is_drained: bool,
+) -> Option<ExportState> {
     let key = Some(ObjectKey {
         kind: ObjectKind::ServiceExport,
         namespace: name.namespace.clone(),
@@ -34,6 +40,10 @@ fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Op
         return Some(ExportState::Invalid(error.reason.clone()));
     }
     let service = source.catalog.services.get(name).filter(|service| service.exported)?;
+    let mut hosts = service.hosts.iter().flat_map(|hosts| &hosts.names);
+    if let Some(unlisted) = hosts.find_map(|host| permissions.check_name(&name.namespace, host).err()) {
+        return Some(ExportState::Invalid(unlisted.to_string()));
+    }
     Some(match service.ports.is_empty() && !service.is_headless() {
         true => ExportState::WithoutTcp,
         false if is_drained => ExportState::Drained,
@@ -70,25 +80,26 @@ impl InPod {
         let now = now();
         let is_exported = |name: &ServiceName| catalog.services.get(name).is_some_and(|service| service.exported);
         absent.retain(|name, (at, _)| exports.contains_key(name) && !is_exported(name) && at.elapsed() < ABSENT_FOR);
+        let permissions = inputs.objects.host_permissions();
+        let is_drained = registry.draining_since(&inputs.cluster).is_some();
         let mut failure = None;
         for (name, known) in exports {
-            let exported =
-                if let Some(state) = local_state(name, &source, registry.draining_since(&inputs.cluster).is_some()) {
-                    state
-                } else if let Some((_, why)) = absent.get(name) {
-                    why.clone()
-                } else {
-                    match self.explain_missing_service(name).await {
-                        Ok(why) => {
-                            absent.insert(name.clone(), (Instant::now(), why.clone()));
-                            why
-                        }
-                        Err(error) => {
-                            failure = failure.or(Some(error));
-                            continue;
-                        }
+            let exported = if let Some(state) = local_state(name, &source, &permissions, is_drained) {
+                state
+            } else if let Some((_, why)) = absent.get(name) {
+                why.clone()
+            } else {
+                match self.explain_missing_service(name).await {
+                    Ok(why) => {
+                        absent.insert(name.clone(), (Instant::now(), why.clone()));
+                        why
                     }
-                };
+                    Err(error) => {
+                        failure = failure.or(Some(error));
+                        continue;
+                    }
+                }
+            };
             let offers = registry.exports().get(name);
             let conditions = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
             let next = status(&exported, offers, &inputs.cluster, known.generation, conditions, &now);

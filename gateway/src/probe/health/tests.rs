@@ -196,3 +196,43 @@ async fn checks_over_tls_verify_the_certificate_only_by_the_ports_policy() {
         assert_eq!(checker.run_check().await, Some(passes), "{case}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn on_kubernetes_only_hosts_are_checked_and_a_slow_one_delays_no_other_service() {
+    pace_clock();
+    // It accepts connections, and never answers.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
+    let port = listener.local_addr().expect("bound").port();
+    let endpoint =
+        serde_json::json!({"address": "127.0.0.1", "ports": {"80": port}, "workload": "shop/db", "ready": true});
+    let pods = LocalService {
+        endpoints: Arc::from([serde_json::from_value(endpoint).expect("an endpoint")]),
+        health: Some(Arc::new(HealthCheck { protocol: HealthProtocol { path: Some("/".into()), ..CONNECT }, ..CHECK })),
+        ..LocalService::default()
+    };
+    let hosts = serde_json::json!({"names": ["db.example"], "ports": {}, "service_account": "db", "labels": {}});
+    let database = LocalService { hosts: serde_json::from_value(hosts).expect("host names"), ..pods.clone() };
+    let catalog = |services: &[(&str, &LocalService)]| {
+        let services =
+            services.iter().map(|(name, service)| (name.parse::<ServiceName>().expect("valid"), (*service).clone()));
+        Arc::new(LocalCatalog {
+            services: services.collect(),
+            imports: Some(Default::default()),
+            ..LocalCatalog::default()
+        })
+    };
+    let (source, first) = watch::channel(catalog(&[]));
+    let (mut checked, _health) = crate::probe::start(first, Default::default(), Default::default()).await;
+    let mut next_names = async || {
+        checked.changed().await.expect("running");
+        checked.borrow_and_update().services.keys().map(ToString::to_string).collect::<Vec<_>>()
+    };
+
+    let both = catalog(&[("books/web", &pods), ("shop/db", &database)]);
+    assert_eq!(wanted_checks(&both).len(), 1);
+    source.send_replace(both);
+    assert_eq!(next_names().await, ["books/web"]);
+    source.send_replace(catalog(&[("books/api", &pods), ("shop/db", &database)]));
+    assert_eq!(next_names().await, ["books/api"]);
+    assert_eq!(next_names().await, ["books/api", "shop/db"]);
+}
