@@ -11,13 +11,13 @@ use tokio::task::spawn_blocking;
 
 use crate::federation::{Cluster, port};
 use crate::istio::object;
+use crate::paths::FROM_ROUTER;
 use crate::redirect::redirect;
 use crate::workload::{Client, HTTP, INBOUND, OUTBOUND, TCP, application, converse, sidecar};
 
 const HOST: &str = "api.example.com";
 const SERVERS: [&str; 3] = ["first", "second", "third"];
 const PORTS: &str = "ports: [{number: 9080, name: http, protocol: HTTP}, {number: 7000, name: tcp, protocol: TCP}]";
-const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
 
 /// A cluster, its DNS server, and three servers outside it.
 struct Internet {

@@ -13,6 +13,7 @@ mod databases;
 mod diagnosis;
 mod door;
 mod gitops;
+mod host_instances;
 mod ingress;
 mod joining;
 mod listeners;

@@ -28,6 +28,7 @@ mod federation;
 mod former_members;
 mod guides;
 mod halves;
+mod host_instances;
 mod hostile;
 mod interop;
 mod introduction;

@@ -20,14 +20,14 @@ use crate::federation::{Cluster, DOMAIN, port, text};
 use crate::workload::{Client, Mesh, Offer, Workload, call};
 
 /// Lets the test call a sidecar from the router.
-const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
+pub(crate) const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
 
 fn network(sites: u8) -> RoutedWan {
     RoutedWan::enter(sites).expect("network namespaces")
 }
 
 /// Starts the founder, `us-east`, at site 0.
-async fn found(wan: &RoutedWan, extra: &str) -> Cluster {
+pub(crate) async fn found(wan: &RoutedWan, extra: &str) -> Cluster {
     let mut east = Cluster::at_site("us-east", wan, 0, &format!("found: true\n{extra}"));
     east.start(None);
     east.ready().await;
@@ -35,7 +35,7 @@ async fn found(wan: &RoutedWan, extra: &str) -> Cluster {
 }
 
 /// Starts a gateway with a token from `via`, and waits until it has the registry.
-async fn join(mut cluster: Cluster, via: &Cluster) -> Cluster {
+pub(crate) async fn join(mut cluster: Cluster, via: &Cluster) -> Cluster {
     cluster.start(Some(&via.join_token(cluster.name).await));
     wait_until(&format!("{} to have the registry", cluster.name), async || {
         cluster.admin("/v1/status").await.is_some_and(|status| status["clusters"]["up"].as_u64() >= Some(2))
@@ -67,7 +67,7 @@ async fn wait_for_path(cluster: &Cluster, other: &str, path: &str) {
 }
 
 /// Waits for a problem that has all of `parts`, and returns it.
-async fn wait_for_problem(cluster: &Cluster, parts: &[&str]) -> String {
+pub(crate) async fn wait_for_problem(cluster: &Cluster, parts: &[&str]) -> String {
     wait_for(&format!("{} to have a problem with {parts:?}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await?;
         let mut reasons = problems["problems"].as_array()?.iter().map(|problem| text(&problem["reason"]));

@@ -71,7 +71,12 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
     let key = format!("{directory}/root.key");
     let found = ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"];
     let options = ["--root-cert", &certificate, "--root-key", &key, "--set", "inject.outboundPolicy=registryOnly"];
-    let teams = ["--set", r#"config.ingress_team_fields=["annotations/example.com/*"]"#];
+    let teams = [
+        "--set",
+        r#"config.ingress_team_fields=["annotations/example.com/*"]"#,
+        "--set",
+        r#"config.instance_hosts=["books/*.cluster.local"]"#,
+    ];
     east.isthmus(found.into_iter().chain(options).chain(teams)).await;
     let trusted: Value = serde_json::from_str(&east.isthmus(["ca", "status", "-o", "json"]).await).expect("JSON");
     assert_eq!((&trusted["roots"][0]["key"], trusted["roots"].as_array().map(Vec::len)), (&root["root"], Some(1)));
