@@ -21,3 +21,4 @@ mod system;
 pub use known::{KnownHost, NXDOMAIN_GRACE};
 pub use lookup::{HostAnswer, HostQuery, LookupError};
 pub use resolver::Resolver;
+pub use system::machine_addresses;

@@ -42,7 +42,7 @@ impl SystemSettings {
             // libc has a default server, and also knows addresses with a zone, such as `fe80::1%eth0`.
             has_other_sources: servers.is_empty() || has_other_sources(&read("/etc/nsswitch.conf")),
             servers,
-            is_ipv6_only: is_ipv6_only(),
+            is_ipv6_only: is_ipv6_only(&machine_addresses()),
         }
     }
 }
@@ -75,13 +75,24 @@ fn has_other_sources(nsswitch: &str) -> bool {
     })
 }
 
-/// Whether the machine has a usable address of IPv6, and none of IPv4 (RFC 3493 §6.1, `AI_ADDRCONFIG`).
-fn is_ipv6_only() -> bool {
-    let own: Vec<_> = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address).collect();
-    let mut ipv4 = own.iter().filter_map(|address| Some(address.as_sockaddr_in()?.ip()));
-    let mut ipv6 = own.iter().filter_map(|address| Some(address.as_sockaddr_in6()?.ip()));
-    ipv4.all(|address| address.is_loopback() || address.is_link_local())
-        && ipv6.any(|address| !address.is_loopback() && !address.is_unicast_link_local())
+/// Returns the addresses of the machine's interfaces.
+#[must_use]
+pub fn machine_addresses() -> Vec<IpAddr> {
+    let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
+        let address = interface.address?;
+        let ipv4 = address.as_sockaddr_in().map(|ipv4| ipv4.ip().into());
+        ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+    });
+    own.collect()
+}
+
+/// Whether a machine has a usable address of IPv6, and none of IPv4 (RFC 3493 §6.1, `AI_ADDRCONFIG`).
+fn is_ipv6_only(own: &[IpAddr]) -> bool {
+    let mut usable = own.iter().filter(|address| match address {
+        IpAddr::V4(ipv4) => !ipv4.is_loopback() && !ipv4.is_link_local(),
+        IpAddr::V6(ipv6) => !ipv6.is_loopback() && !ipv6.is_unicast_link_local(),
+    });
+    usable.clone().next().is_some() && usable.all(IpAddr::is_ipv6)
 }
 
 /// Returns the addresses that libc finds for `name`. Empty after any failure.
@@ -117,6 +128,16 @@ mod tests {
         let text = "10.0.0.1 other.example # db.example\n10.0.0.2 a DB.example.\n10.0.0.3 db.example.org\nfd00::4 db.example\n";
         let found: Vec<String> = listed_addresses(text, "db.example").iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.0.0.2", "fd00::4"]);
+    }
+
+    #[test]
+    fn only_routable_addresses_decide_the_family() {
+        for (own, expected) in
+            [("127.0.0.1 ::1", false), ("10.0.0.1 fd00::1", false), ("127.0.0.1 169.254.172.2 fd00::1", true)]
+        {
+            let addresses: Vec<IpAddr> = own.split(' ').map(|address| address.parse().expect("an address")).collect();
+            assert_eq!(is_ipv6_only(&addresses), expected, "{own}");
+        }
     }
 
     #[test]
