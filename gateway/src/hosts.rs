@@ -31,7 +31,7 @@ use crate::state_file::StateFile;
 /// standbys of all services.
 const FIRST_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// The least time between two writes of the file. Some names have another address in every answer.
-const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The file in the data directory with the last answers.
 const FILE: &str = "resolved-hosts.json";
 /// The most results of lookups that wait to be applied.
@@ -58,7 +58,7 @@ pub(crate) async fn resolved(
     let file = StateFile::new(data_dir, FILE);
     let known: KnownHosts = file.load();
     let (answers, unsaved) = watch::channel(known.clone());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(save_answers(file, unsaved)));
+    tasks.spawn(save_answers(file, unsaved, shutdown.clone()));
 
     let (results, mut lookups) = mpsc::channel(QUEUED_RESULTS_MAX);
     let mut follower = HostFollower { inputs, known, tasks: BTreeMap::new(), results, answers };
@@ -79,11 +79,12 @@ pub(crate) async fn resolved(
     resolved
 }
 
-async fn save_answers(file: StateFile, mut answers: watch::Receiver<KnownHosts>) {
+/// Saves the answers until their sender ends. A shutdown does not lose the last one.
+async fn save_answers(file: StateFile, mut answers: watch::Receiver<KnownHosts>, shutdown: CancellationToken) {
     while answers.changed().await.is_ok() {
         let latest = answers.borrow_and_update().clone();
         file.save(latest).await;
-        sleep(SAVE_INTERVAL).await;
+        shutdown.run_until_cancelled(sleep(SAVE_INTERVAL)).await;
     }
 }
 

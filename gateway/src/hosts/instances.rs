@@ -61,8 +61,9 @@ impl InstanceBuilder<'_> {
         if services_with_hosts(catalog).next().is_none() {
             return (catalog.clone(), problems);
         }
-        let all = self.known.values().flat_map(|host| addresses_of(host).map(|(address, _)| address));
-        let guard = AddressGuard::new(catalog, self.infrastructure, &self.permissions.trusted, all);
+        let known = self.known.values().flat_map(|host| addresses_of(host).map(|(address, _)| address));
+        let former = last.services.values().flat_map(|service| service.resolved.keys().copied());
+        let guard = AddressGuard::new(catalog, self.infrastructure, &self.permissions.trusted, known.chain(former));
         // Without the owners, a pod that no service has causes no new view.
         let mut next = LocalCatalog { address_owners: Arc::default(), ..LocalCatalog::clone(catalog) };
 
@@ -73,8 +74,7 @@ impl InstanceBuilder<'_> {
             if let Some(before) =
                 last.services.get(name).filter(|before| found.is_pending && before.ports == service.ports)
             {
-                resolved.endpoints = before.endpoints.clone();
-                resolved.resolved.clone_from(&before.resolved);
+                keep_instances(&mut resolved, before, &name.namespace, &guard);
             }
             add_to_subsets(&mut next, name, hosts, &resolved);
             next.services.insert(name.clone(), resolved);
@@ -157,6 +157,17 @@ impl InstanceBuilder<'_> {
             ..service.clone()
         }
     }
+}
+
+/// Gives `service` the instances that it had `before`, except the resolved ones that are no longer permitted.
+fn keep_instances(service: &mut LocalService, before: &LocalService, namespace: &Label, guard: &AddressGuard<'_>) {
+    let is_permitted = |endpoint: &&Endpoint| {
+        !before.resolved.contains_key(&endpoint.address)
+            || guard.check(namespace, endpoint.address, &endpoint.ports.values().copied().collect()).is_ok()
+    };
+    service.endpoints = before.endpoints.iter().filter(is_permitted).cloned().collect();
+    let kept = service.endpoints.iter().filter_map(|endpoint| before.resolved.get_key_value(&endpoint.address));
+    service.resolved = kept.map(|(address, name)| (*address, name.clone())).collect();
 }
 
 /// Returns the addresses of a host, each with whether the last answer has it.

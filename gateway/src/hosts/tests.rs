@@ -31,7 +31,8 @@ struct FollowingGateway {
     source: watch::Sender<Arc<LocalCatalog>>,
     resolved: watch::Receiver<Arc<LocalCatalog>>,
     problems: FetchProblems,
-    _stop: DropGuard,
+    tasks: TaskTracker,
+    stop: DropGuard,
 }
 
 fn address(host: u8) -> IpAddr {
@@ -96,12 +97,19 @@ impl Surroundings {
         };
         let (source, catalog) = watch::channel(Arc::new(catalog));
         let stop = CancellationToken::new();
-        let resolved = resolved(catalog, inputs, self.directory.path(), &TaskTracker::new(), &stop).await;
-        FollowingGateway { source, resolved, problems, _stop: stop.drop_guard() }
+        let tasks = TaskTracker::new();
+        let resolved = resolved(catalog, inputs, self.directory.path(), &tasks, &stop).await;
+        FollowingGateway { source, resolved, problems, tasks, stop: stop.drop_guard() }
     }
 }
 
 impl FollowingGateway {
+    async fn shut_down(self) {
+        drop(self.stop);
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
     /// Returns the instances of all services, with those that get no new connections in brackets.
     fn instances(&self) -> String {
         let catalog = self.resolved.borrow().clone();
@@ -171,16 +179,33 @@ async fn last_answer_stays_while_dns_fails_and_goes_after_a_lasting_nxdomain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_gateway_uses_the_saved_answer_only_while_dns_is_down() {
+async fn restarted_gateway_uses_the_latest_answer_only_while_dns_is_down() {
+    let dns = Surroundings::new();
+    dns.point("new.example", "other", &[7]);
+    let gateway = dns.start(catalog(&[("shop", NAME)])).await;
+    // The file is written for this answer, and the next one comes before it may be written again.
+    sleep(SECOND / 10).await;
+    gateway.source.send_replace(Arc::new(catalog(&[("shop", "new.example")])));
+    sleep(SECOND / 2).await;
+    gateway.shut_down().await;
+
+    dns.answers.lock().insert("new.example".to_owned(), Err(LookupError::TimedOut));
+    let gateway = dns.start(catalog(&[("shop", "new.example")])).await;
+    assert_eq!(gateway.instances(), "192.0.2.7:6432");
+    gateway.shut_down().await;
+    dns.point("new.example", "second", &[2]);
+    assert_eq!(dns.start(catalog(&[("shop", "new.example")])).await.instances(), "192.0.2.2:6432");
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_that_bridges_an_edit_is_still_checked() {
     let dns = Surroundings::new();
     let gateway = dns.start(catalog(&[("shop", NAME)])).await;
+    dns.answers.lock().insert("slow.example".to_owned(), Err(LookupError::TimedOut));
+    let address_owners = Arc::new([(address(1), AddressOwner::Node)].into());
+    gateway.source.send_replace(Arc::new(LocalCatalog { address_owners, ..catalog(&[("shop", "slow.example")]) }));
     sleep(SECOND).await;
-    drop(gateway);
-
-    dns.fail(LookupError::TimedOut);
-    assert_eq!(dns.start(catalog(&[("shop", NAME)])).await.instances(), "192.0.2.1:6432");
-    dns.point(NAME, "second", &[2]);
-    assert_eq!(dns.start(catalog(&[("shop", NAME)])).await.instances(), "192.0.2.2:6432");
+    assert_eq!(gateway.instances(), "");
 }
 
 #[tokio::test(start_paused = true)]
