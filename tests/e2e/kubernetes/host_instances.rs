@@ -36,8 +36,22 @@ async fn annotated_service_exports_a_host_unless_that_belongs_to_the_cluster() {
         east.get(namespace, "pods", ".items[?(@.metadata.labels.app==\"reviews\")].status.podIP").await
     };
 
-    east.apply(&managed("db.example.com", 80)).await;
     let status = async || east.get("books", "serviceexport/managed", ".status.conditions[*].message").await;
+    let alias = "
+apiVersion: v1
+kind: Service
+metadata: {name: managed, namespace: books}
+spec: {type: ExternalName, externalName: db.example.com}
+---
+{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {name: managed, namespace: books}}
+";
+    east.apply(alias).await;
+    wait_until("the status to name the annotation", async || status().await.contains("instance-hosts")).await;
+    east.delete(alias).await;
+
+    east.apply(&managed("'db.example.com/orders'", 80)).await;
+    wait_until("the status to quote the value", async || status().await.contains("db.example.com/orders")).await;
+    east.apply(&managed("db.example.com", 80)).await;
     wait_until("the status to name the setting", async || status().await.contains("`instance_hosts`")).await;
 
     for (host, reason) in [

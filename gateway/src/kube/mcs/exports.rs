@@ -6,7 +6,7 @@ use std::time::Duration;
 use isthmus_config::kube::MANAGER;
 use isthmus_model::decision::host_access::HostPermissions;
 use isthmus_model::name::ServiceName;
-use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
+use isthmus_sources::{EXTERNAL_NAME_ADVICE, ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error};
@@ -23,23 +23,24 @@ const ABSENT_FOR: Duration = Duration::from_secs(30);
 /// The exports without a service, each with the time of the lookup and its result.
 type Absent = BTreeMap<ServiceName, (Instant, ExportState)>;
 
-/// Returns the state of an export, or `None` if the catalog has no such exported Service.
+/// Returns the state of an export, or `None` if only the API server can say why it has no Service.
 fn local_state(
     name: &ServiceName,
     source: &SourceState,
     permissions: &HostPermissions,
     is_drained: bool,
 ) -> Option<ExportState> {
-    let key = Some(ObjectKey {
-        kind: ObjectKind::ServiceExport,
-        namespace: name.namespace.clone(),
-        name: name.name.to_string(),
-    });
-    if let Some(error) = source.problems.iter().find(|one| one.severity == ProblemSeverity::Error && one.object == key)
-    {
-        return Some(ExportState::Invalid(error.reason.clone()));
+    let error_of = |kind| {
+        let key = Some(ObjectKey { kind, namespace: name.namespace.clone(), name: name.name.to_string() });
+        let error = source.problems.iter().find(|one| one.severity == ProblemSeverity::Error && one.object == key)?;
+        Some(error.reason.clone())
+    };
+    if let Some(reason) = error_of(ObjectKind::ServiceExport) {
+        return Some(ExportState::Invalid(reason));
     }
-    let service = source.catalog.services.get(name).filter(|service| service.exported)?;
+    let Some(service) = source.catalog.services.get(name).filter(|service| service.exported) else {
+        return error_of(ObjectKind::Service).filter(|reason| reason != EXTERNAL_NAME_ADVICE).map(ExportState::Invalid);
+    };
     let mut hosts = service.hosts.iter().flat_map(|hosts| &hosts.names);
     if let Some(unlisted) = hosts.find_map(|host| permissions.check_name(&name.namespace, host).err()) {
         return Some(ExportState::Invalid(unlisted.to_string()));
