@@ -42,7 +42,7 @@ impl Internet {
             servers.push(application(&outside, name, address).await);
         }
         east.ready().await;
-        Self { east, dns, addresses, _servers: servers, outside: outside, wan }
+        Self { east, dns, addresses, _servers: servers, outside, wan }
     }
 
     /// Lists [`HOST`], with a DestinationRule if there is a `traffic_policy`.
