@@ -72,7 +72,7 @@ fn is_the_same_in_json(text: &str) {
     let without_lines = |reading: &ParsedFile| -> Vec<(ObjectKey, Object)> {
         objects(reading, 0).into_iter().map(|(key, _, object)| (key, object)).collect()
     };
-    assert_eq!((without_lines(&yaml), keys(&yaml)), (without_lines(&json), keys(&json)));
+    assert_eq!((without_lines(&yaml), keys(&yaml)), (without_lines(&json), keys(&json)), "{text}");
 }
 
 /// Asserts that two files mean the same when joined as documents of one file.

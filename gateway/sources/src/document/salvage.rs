@@ -33,12 +33,21 @@ pub(super) fn salvage_manifest(chunk: &Chunk<'_>) -> Value {
 /// precedence over a name or namespace found elsewhere in the text.
 pub(super) fn salvage_parsed(parsed: &Value, chunk: &Chunk<'_>) -> Value {
     let mut manifest = salvage_manifest(chunk);
+    if has_names_only_in_spec(parsed) {
+        manifest["metadata"]["name"] = Value::Null;
+    }
     for field in ["name", "namespace"] {
         if let Some(word) = parsed["metadata"][field].as_str().and_then(|text| text.split_whitespace().next()) {
             manifest["metadata"][field] = word.into();
         }
     }
     manifest
+}
+
+/// Whether every `name` in a document is that of a port, a target or the like. Another object may have such a name.
+fn has_names_only_in_spec(parsed: &Value) -> bool {
+    let has_name = |(key, value): (&String, &Value)| key == "name" || value_after(&value.to_string(), "name").is_some();
+    parsed.as_object().is_some_and(|fields| !fields.iter().filter(|(key, _)| *key != "spec").any(has_name))
 }
 
 /// Returns the line and description of a common mistake, such as a merge conflict marker, that the parser's message
@@ -85,5 +94,20 @@ mod tests {
         let chunk =
             Chunk { line: 1, text: "kind: AuthorizationPolicy\nnamespace: other\nmetadata:\n  namespace: shop\n" };
         assert_eq!(salvage_parsed(&parse(&chunk).expect("YAML"), &chunk)["metadata"]["namespace"], "shop");
+    }
+
+    #[test]
+    fn misplaced_name_is_salvaged_but_a_target_name_is_not() {
+        for (head, name) in [
+            ("metadata: {nane: own}", None),
+            ("metadata:\nname: own", Some("own")),
+            ("metadata:\n  name:own\n  namespace:shop", Some("own")),
+            ("metadata:\n  labels:\n    name: own", Some("own")),
+        ] {
+            let text = format!("kind: AuthorizationPolicy\n{head}\nspec:\n  targetRef:\n    name: reviews\n");
+            let chunk = Chunk { line: 1, text: &text };
+            let salvaged = salvage_parsed(&parse(&chunk).expect("YAML"), &chunk);
+            assert_eq!(salvaged["metadata"]["name"].as_str(), name, "{head}");
+        }
     }
 }
