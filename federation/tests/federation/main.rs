@@ -157,6 +157,15 @@ async fn leader_whose_clock_jumps_ahead_steps_down_without_writing_future_timest
         gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
     }
     east.stands("it leads", |status| status.role == Role::Leader).await;
+    // The status lists all three in the joint configuration already, where nobody is elected without the founder's vote.
+    // These writes outlast that: the second begins after it was committed, when its successor is appended.
+    for port in [9078, 9079] {
+        east.handle.propose(set_export(port)).await.expect("agreed");
+    }
+    let last_log = east.handle.status().borrow().last_log;
+    for gateway in [&west, &eu] {
+        gateway.stands("the leader's whole log", |status| status.applied >= last_log).await;
+    }
     let year = 365 * 24 * 3600;
     east.ahead.store(year, Ordering::Relaxed);
 
