@@ -127,8 +127,8 @@ async fn the_commands_of_the_manual_work() {
         let annotations = async || cluster.get("kube-system", "configmap/coredns", ".metadata.annotations").await;
         wait_until("the change of the DNS to be proven", async || !annotations().await.contains("unproven")).await;
     }
-    let tasks = ["isthmus check --context", "check -f", "diagnose", "export-rule", "share=90", "failover=clusterset"];
-    for text in tasks.into_iter().chain(["evacuate", "access_log.requests", "isthmus upgrade"]) {
+    let tasks = ["isthmus check --context", "check -f", "diagnose", "export-rule", "share=90", "priority=1"];
+    for text in tasks.into_iter().chain(["failover=clusterset", "evacuate", "access_log.requests", "isthmus upgrade"]) {
         reader.run_in_context("us-east", text).await;
     }
     // Delete these deployments, to save the time of restarting them in later steps.
