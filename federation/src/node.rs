@@ -33,6 +33,7 @@ pub use follow::FollowError;
 use isthmus_identity::LiveIdentity;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::attribution::Attribution;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::exposure::KeyHolders;
 use isthmus_model::registry::node::NodeId;
@@ -59,7 +60,7 @@ use crate::member::{EnrolledGateway, JoinService, ReadmissionService};
 use crate::raft::config::ReplicaOptions;
 use crate::raft::election::{ElectionService, NotHandedOver};
 use crate::raft::network::MESSAGE_LEN_MAX;
-use crate::raft::propose::{ProposeError, RegistryService};
+use crate::raft::propose::{LeaderChecks, ProposeError, RegistryService};
 use crate::raft::replicas::{Replicas, disk_usage};
 use crate::raft::service::RaftService;
 use crate::raft::status::RegistryStatus;
@@ -82,6 +83,14 @@ impl Handle {
     /// [`ProposeError`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.0.propose(command).await
+    }
+
+    /// Proposes a command that a person has run. The audit log names that person once all gateways have protocol 7.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn propose_for(&self, command: Command, by: &Attribution) -> Result<Outcome, ProposeError> {
+        self.0.propose_checked(command, LeaderChecks { attribution: Some(by), ..LeaderChecks::default() }).await
     }
 
     /// Proposes a command once. `None` if it is unknown whether the write was or will be committed.
@@ -132,10 +141,15 @@ impl Handle {
     ///
     /// # Errors
     /// [`TakeoverError`].
-    pub async fn take_over(&self, signed: Option<SignedTakeover>, despite_quorum: bool) -> Result<(), TakeoverError> {
+    pub async fn take_over(
+        &self,
+        signed: Option<SignedTakeover>,
+        despite_quorum: bool,
+        by: Option<Attribution>,
+    ) -> Result<(), TakeoverError> {
         let supervisor = self.0.clone();
         // Spawn a task, so that a cancelled caller does not leave the replica stopped.
-        tokio::spawn(async move { takeover::take_over(&supervisor, signed, despite_quorum).await })
+        tokio::spawn(async move { takeover::take_over(&supervisor, signed, despite_quorum, by).await })
             .await
             .map_err(file::start_error)?
     }

@@ -4,12 +4,13 @@
 //! | --- | --- |
 //! | [`codec`], [`types`] | lossless decoding of records; the Raft library's types |
 //! | [`problems`], [`peer_state`], [`resignations`], [`protocol`], [`clocks`], [`lineage`], [`message`] | metadata that replicas send and check with every message |
-//! | [`signature`], [`store`], [`writer`], `in_flight`, [`propose`] | signed commands; log and state machine on disk; group commit; checks against unapplied entries; writes through the leader |
+//! | [`signature`], [`store`], [`writer`], `in_flight`, `attribution`, [`propose`] | signed commands; log and state machine on disk; group commit; checks against unapplied entries; when people are recorded; writes through the leader |
 //! | [`replicas`], [`status`] | replication progress and status |
 //! | [`snapshot`], [`config`] | building and transferring snapshots; the operator's settings |
 //! | [`leadership`], [`election`], [`membership`] | eligibility to lead; elections; learners and voters |
 //! | [`network`], [`service`] | outgoing and incoming Raft messages |
 
+pub(crate) mod attribution;
 mod batch_limit;
 pub mod clocks;
 pub mod codec;

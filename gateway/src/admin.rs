@@ -7,6 +7,7 @@
 //! Deliberately absent: CORS headers (no other origin is meant to read this), TLS and passwords (neither listener is
 //! reachable from another machine), and metrics, which have their own port that may be exposed.
 
+mod actor;
 mod address;
 mod backup;
 mod ca;
@@ -30,6 +31,7 @@ mod takeover;
 mod tokens;
 mod traffic;
 
+pub use actor::AuthenticatedUser;
 pub(crate) use remote::DiagnosisService;
 pub use routes::{Surface, router};
 pub use server::{AdminBindError, AdminServer};

@@ -30,8 +30,20 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// Serves a small HTTP API within limits until `shutdown`, then finishes open requests.
-pub(crate) async fn serve_http<L>(mut listener: L, router: Router, shutdown: CancellationToken)
+pub(crate) async fn serve_http<L>(listener: L, router: Router, shutdown: CancellationToken)
 where
+    L: ListenSocket<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
+{
+    serve_http_with(listener, router, |router, _| router, shutdown).await;
+}
+
+/// Like [`serve_http`], but `adapt` changes the router for each connection, for example to add its peer's identity.
+pub(crate) async fn serve_http_with<L>(
+    mut listener: L,
+    router: Router,
+    adapt: fn(Router, &L::Stream) -> Router,
+    shutdown: CancellationToken,
+) where
     L: ListenSocket<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
 {
     let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
@@ -41,7 +53,7 @@ where
         // The limit ignores source addresses, which a Unix socket does not have.
         let entry = gate.wait_for_permit(Ipv4Addr::UNSPECIFIED.into()).await;
         let pending = entry.mark_pending();
-        let router = router.clone();
+        let router = adapt(router.clone(), &stream);
         let shutdown = shutdown.clone();
         connections.spawn(async move {
             let _entry = entry;

@@ -5,7 +5,7 @@
 //! | layer | contents |
 //! | --- | --- |
 //! | `catch_up`, `expiry`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
-//! | `hosts`, `ingress`, `probe`, `vips` | instances with host names; listeners for clients without a sidecar; checks of local endpoints |
+//! | `audit`, `hosts`, `ingress`, `probe`, `vips` | the audit trail in the log; instances with host names; listeners for clients without a sidecar; checks of local endpoints |
 //! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
 //! | `links` | whom this gateway watches, by which path, and whether they are up |
 //! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health reports |
@@ -19,6 +19,7 @@
 
 pub mod admin;
 pub mod app;
+mod audit;
 mod backups;
 mod catch_up;
 pub mod control;

@@ -17,6 +17,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::attribution::Attribution;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::view::View;
@@ -29,6 +30,7 @@ use isthmus_sources::SourceState;
 pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach, route_object};
 use tokio::sync::watch;
 
+use crate::audit;
 use crate::expiry::HeldCertificates;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::{InPod, Injector};
@@ -128,30 +130,49 @@ impl AdminState {
 pub type ReplicasReader = Arc<dyn Fn() -> Replicas + Send + Sync>;
 
 type Proposal = Pin<Box<dyn Future<Output = Result<Outcome, ProposeError>> + Send>>;
+type ProposalTarget = dyn Fn(Command, Option<Attribution>) -> Proposal + Send + Sync;
 
 /// The target of proposals to the registry: a running replica, or a registry in memory.
 #[derive(Clone)]
-pub struct Proposals(Arc<dyn Fn(Command) -> Proposal + Send + Sync>);
+pub struct Proposals {
+    target: Arc<ProposalTarget>,
+    /// The person for whom the proposals are made; `None` for the gateway's own.
+    by: Option<Attribution>,
+}
 
 impl Proposals {
     /// Proposes by calling `propose`.
-    pub fn new<F>(propose: impl Fn(Command) -> F + Send + Sync + 'static) -> Self
+    pub fn new<F>(propose: impl Fn(Command, Option<Attribution>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Outcome, ProposeError>> + Send + 'static,
     {
-        Self(Arc::new(move |command| Box::pin(propose(command))))
+        Self { target: Arc::new(move |command, by| Box::pin(propose(command, by))), by: None }
+    }
+
+    /// Returns a handle whose proposals are logged and recorded with `by`.
+    pub(crate) fn on_behalf_of(&self, by: Attribution) -> Self {
+        Self { target: self.target.clone(), by: Some(by) }
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        (self.0)(command).await
+        // Log first: the write may be committed although the client goes away, or this gateway never learns of it.
+        if let Some(by) = &self.by {
+            audit::log_command(&command, by);
+        }
+        (self.target)(command, self.by.clone()).await
     }
 }
 
 impl From<Handle> for Proposals {
     fn from(handle: Handle) -> Self {
-        Self::new(move |command| {
+        Self::new(move |command, by| {
             let handle = handle.clone();
-            async move { handle.propose(command).await }
+            async move {
+                match by {
+                    Some(by) => handle.propose_for(command, &by).await,
+                    None => handle.propose(command).await,
+                }
+            }
         })
     }
 }

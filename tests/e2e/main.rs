@@ -6,6 +6,7 @@
 mod absence;
 mod advice;
 mod affinity;
+mod audit;
 mod backup;
 mod calls;
 mod catalog;

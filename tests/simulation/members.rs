@@ -123,7 +123,8 @@ impl World {
                 self.propose_with_retries(keeper, Command::Acknowledge { node, root, phase }).await;
             }
             let absent = registry.nodes().keys().filter(|id| !keepers.contains(id)).copied().collect();
-            self.handle(host).skip_guests_in_rotation(root, absent).await.expect("they are guests");
+            let skip = self.handle(host).skip_guests_command(root, absent);
+            self.handle(host).propose(skip).await.expect("they are guests");
             self.propose_with_retries(host, Command::AdvanceRotation { root, from: phase }).await;
         }
         registry.trust().expect("founded").issuer().clone()

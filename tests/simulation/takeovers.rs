@@ -116,7 +116,7 @@ impl World {
     pub(crate) async fn take_over_alone(&self, host: usize) {
         self.block(&[host], Lane::Blackhole, true);
         sleep(SETTLE_TIME).await;
-        self.handle(host).take_over(None, false).await.expect("no majority answers");
+        self.handle(host).take_over(None, false, None).await.expect("no majority answers");
         self.setting.events.record(format!("c{host} took over"));
     }
 
@@ -135,7 +135,7 @@ async fn run_takeover_scenario(world: &mut World, is_double: bool, has_fence: bo
     world.handle(0).propose(promote).await.expect("it is the administrator");
     world.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
     sleep(SETTLE_TIME).await;
-    assert!(matches!(world.handle(1).take_over(None, false).await, Err(TakeoverError::MajorityAnswers)));
+    assert!(matches!(world.handle(1).take_over(None, false, None).await, Err(TakeoverError::MajorityAnswers)));
     world.take_over_alone(1).await;
     let mut promises = world.make_random_writes(1).await;
     if is_double {

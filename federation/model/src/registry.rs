@@ -5,6 +5,7 @@
 
 mod administrators;
 pub mod admission;
+pub mod attribution;
 pub mod audit;
 pub mod command;
 pub mod credential;
@@ -131,6 +132,9 @@ pub struct Registry {
     /// Whether [`Command::ForgetExpiredKeys`] was ever applied, so that the log may contain it. Since protocol 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_forgotten_keys: bool,
+    /// Whether an audit record has ever named a person, so that the log may contain attributions. Since protocol 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_attributions: bool,
     /// The keys that are about to be denied. Since protocol 6.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     retiring: OrdMap<Digest, removal::RetiringKey>,
@@ -289,7 +293,7 @@ impl Registry {
         let at = entry.at.max(self.now);
         let admitted_before = self.next_node;
         let signature = self.check_signature(entry)?;
-        let outcome = self.apply_command(entry, at)?;
+        let outcome = self.apply_with_attribution(entry, at)?;
         self.now = at;
         signature.into_iter().for_each(|(node, accepted)| self.record_replay_window(node, accepted));
         // A repeated redemption also returns `Admitted`, but changes nothing.
@@ -299,6 +303,15 @@ impl Registry {
                 self.enable_terms();
             }
         }
+        Ok(outcome)
+    }
+
+    fn apply_with_attribution(&mut self, entry: &RegistryEntry, at: UnixMillis) -> Result<Outcome, Refusal> {
+        let Some(attribution) = &entry.attribution else { return self.apply_command(entry, at) };
+        attribution.by.check()?;
+        let earlier = self.audit.clone();
+        let outcome = self.apply_command(entry, at)?;
+        self.attribute_records_since(&earlier, &attribution.by);
         Ok(outcome)
     }
 
@@ -398,7 +411,7 @@ impl Registry {
 
     fn record_audit_event(&mut self, at: UnixMillis, origin: &ClusterName, event: AuditEvent) {
         audit::make_room(&mut self.audit);
-        self.audit.push_back(AuditRecord { at, origin: origin.clone(), event });
+        self.audit.push_back(AuditRecord { at, origin: origin.clone(), by: None, event });
     }
 
     fn found_federation(

@@ -5,25 +5,17 @@ use std::collections::BTreeSet;
 use isthmus_identity::{RootAuthority, succession};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::trust::{RotationPhase, Succession};
 use isthmus_model::value::digest::Digest;
 
 use super::Handle;
 use super::context::NodeContext;
-use crate::raft::propose::ProposeError;
 
 impl Handle {
-    /// Proposes that the rotation to `root` proceed without the gateways `nodes`.
-    ///
-    /// # Errors
-    /// [`ProposeError`].
-    pub async fn skip_guests_in_rotation(
-        &self,
-        root: Digest,
-        nodes: BTreeSet<NodeId>,
-    ) -> Result<Outcome, ProposeError> {
-        self.propose(Command::SkipGuests { root, nodes, succession: sign_new_root(&self.0.context) }).await
+    /// Returns the command that lets the rotation to `root` proceed without the gateways `nodes`.
+    #[must_use]
+    pub fn skip_guests_command(&self, root: Digest, nodes: BTreeSet<NodeId>) -> Command {
+        Command::SkipGuests { root, nodes, succession: sign_new_root(&self.0.context) }
     }
 }
 

@@ -73,7 +73,7 @@ impl Supervisor {
         let instance = self.running_instance().ok_or_else(stopped)?;
         instance
             .stop
-            .run_until_cancelled(instance.proposer.propose_checked(command, checks))
+            .run_until_cancelled(Box::pin(instance.proposer.propose_checked(command, checks)))
             .await
             .ok_or_else(stopped)?
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use isthmus_identity::{IdentityError, RootAuthority, random_digest, takeover};
 use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
+use isthmus_model::registry::attribution::Attribution;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
@@ -14,6 +15,7 @@ use super::context::{GreetedPeer, NodeContext};
 use super::file::{self, StartError};
 use super::follow::verified_takeovers;
 use super::supervisor::Supervisor;
+use crate::raft::attribution::is_readable_by_all;
 use crate::raft::lineage::lineage_mark;
 use crate::raft::store;
 use crate::rpc::greet::GreetingResult;
@@ -126,6 +128,7 @@ pub(super) async fn take_over(
     supervisor: &Supervisor,
     signed: Option<SignedTakeover>,
     despite_quorum: bool,
+    by: Option<Attribution>,
 ) -> Result<(), TakeoverError> {
     let context = &supervisor.context;
     let planned = plan(supervisor, despite_quorum).await?.takeover;
@@ -136,8 +139,12 @@ pub(super) async fn take_over(
         check_signature(context, &signed)?;
         let whole = file::inspect(context).await?.registry;
         let now = context.options.clocks.local_time();
-        let registry = whole.into_taken_over(signed.clone(), now)?;
+        let earlier = whole.audit().clone();
+        let mut registry = whole.into_taken_over(signed.clone(), now)?;
         let node = context.node;
+        if let Some(by) = by.filter(|_| is_readable_by_all(&registry, node, &context.peer_protocols)) {
+            registry.attribute_records_since(&earlier, &by);
+        }
         let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();
         file::replace_store(context, lineage_mark(&registry), move |path, id| {
             store::seed_from_registry(path, id, node, peer, &registry)

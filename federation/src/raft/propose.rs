@@ -12,6 +12,7 @@ use isthmus_identity::sha256;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::attribution::{Attribution, SignedAttribution};
 use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
@@ -24,6 +25,7 @@ use isthmus_wire::peer::{ProposeReply, ProposeRequest};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::attribution;
 use super::clocks::Clocks;
 use super::codec;
 use super::in_flight::{WriteObstacle, WritesInFlight};
@@ -73,7 +75,7 @@ pub(crate) struct Proposer {
     pub(crate) dialer: Dialer,
 }
 
-/// The parts of a proposal that only the leader checks. They are not written to the log.
+/// The parts of a proposal that only the leader checks. They do not change the effect of the command.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LeaderChecks<'a> {
     /// For a redemption: the token's secret.
@@ -81,6 +83,15 @@ pub(crate) struct LeaderChecks<'a> {
     /// For a declaration: the [version](super::in_flight::declaration_version) that must still be in force. A condition
     /// in the command would keep earlier versions from reading the log.
     pub(crate) replaces_declaration: Option<Digest>,
+    /// For a user's command: that user. The leader writes it to the log if [all gateways can read it](attribution).
+    pub(crate) attribution: Option<&'a Attribution>,
+}
+
+/// The proofs of who has proposed a command.
+#[derive(Clone)]
+struct Authorship {
+    signature: Option<Signature>,
+    attribution: Option<Box<SignedAttribution>>,
 }
 
 /// The result of one attempt.
@@ -144,13 +155,15 @@ impl Proposer {
 
     async fn try_propose(&self, command: &Command, checks: LeaderChecks<'_>) -> ProposeOutcome {
         let signature = self.signer.sign(command);
+        let attribution = checks.attribution.map(|by| Box::new(self.signer.sign_attribution(by, signature.as_ref())));
+        let authorship = Authorship { signature, attribution };
         match self
             .local
-            .write(self.cluster.clone(), command.clone(), signature.clone(), checks.replaces_declaration)
+            .write(self.cluster.clone(), command.clone(), authorship.clone(), checks.replaces_declaration)
             .await
         {
             ProposeOutcome::Elsewhere(Some(leader)) => {
-                let attempt = self.forward(leader, command, signature, checks).await;
+                let attempt = self.forward(leader, command, authorship, checks).await;
                 if let ProposeOutcome::Settled(_, index) = &attempt {
                     self.wait_until_applied(*index).await;
                 }
@@ -174,7 +187,7 @@ impl Proposer {
         &self,
         leader: NodeId,
         command: &Command,
-        signature: Option<Signature>,
+        Authorship { signature, attribution }: Authorship,
         checks: LeaderChecks<'_>,
     ) -> ProposeOutcome {
         let metrics = self.local.raft.metrics();
@@ -184,10 +197,15 @@ impl Proposer {
             Ok(command) => command,
             Err(error) => return ProposeOutcome::Failed(error.to_string()),
         };
+        let attribution = match attribution.as_ref().map(serde_json::to_vec).transpose() {
+            Ok(attribution) => attribution.unwrap_or_default(),
+            Err(error) => return ProposeOutcome::Failed(error.to_string()),
+        };
         let signature = signature.map(signature::to_wire);
         let token_secret = checks.token_secret.to_vec();
         let replaces_declaration = checks.replaces_declaration.map(|version| version.0.to_vec()).unwrap_or_default();
-        let mut request = Request::new(ProposeRequest { command, token_secret, signature, replaces_declaration });
+        let mut request =
+            Request::new(ProposeRequest { command, token_secret, signature, replaces_declaration, attribution });
         let within = self.dialer.link(&peer).call_timeout(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
         // Set both timeouts: `grpc-timeout` cancels the leader's work, but does not cover connecting.
@@ -227,7 +245,7 @@ impl Local {
         &self,
         origin: ClusterName,
         command: Command,
-        signature: Option<Signature>,
+        Authorship { signature, attribution }: Authorship,
         replaces_declaration: Option<Digest>,
     ) -> ProposeOutcome {
         if !self.lineage.may_participate() {
@@ -264,7 +282,15 @@ impl Local {
         let registry = self.protocols.registry();
         // Gateways of earlier versions do not understand signed entries.
         let signature = signature.filter(|_| registry.requires_signatures());
-        let entry = RegistryEntry { origin, at, command, signature };
+        let mut entry = RegistryEntry { origin, at, command, signature, attribution };
+        if let Some(Err(refusal)) = entry.attribution.as_ref().map(|attribution| attribution.by.check()) {
+            return ProposeOutcome::Settled(Err(refusal), 0);
+        }
+        if entry.attribution.is_some()
+            && !attribution::may_write(&registry, &entry, metrics.id, self.protocols.last_known())
+        {
+            entry.attribution = None;
+        }
         // Refuse a badly signed entry before appending it, so that such entries cannot fill the log.
         let signed =
             signature::verify_signature(&registry, &entry).and_then(|()| registry.check_signer_and_replay(&entry));
@@ -420,7 +446,8 @@ impl registry_server::Registry for RegistryService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
         let origin = caller::calling_gateway(&request)?.cluster().clone();
         let proof = caller::caller_state(&request);
-        let ProposeRequest { command, token_secret, signature, replaces_declaration } = request.into_inner();
+        let ProposeRequest { command, token_secret, signature, replaces_declaration, attribution } =
+            request.into_inner();
         let replaces_declaration = match <[u8; 32]>::try_from(replaces_declaration) {
             Ok(version) => Some(Digest(version)),
             Err(other) if other.is_empty() => None,
@@ -429,23 +456,25 @@ impl registry_server::Registry for RegistryService {
         let command: Command = codec::read(&command)
             .map_err(|error| Status::failed_precondition(format!("the command, to the registry's leader: {error}")))?;
         check_proposal(&command, &token_secret)?;
+        let attribution = (!attribution.is_empty()).then(|| serde_json::from_slice(&attribution)).transpose();
+        let attribution = attribution.map_err(|error| Status::invalid_argument(format!("attribution: {error}")))?;
+        let authorship = Authorship { signature: signature.map(signature::from_wire), attribution };
         if matches!(command, Command::Leave { .. }) {
             proof.note_departure();
         }
         let internal = |error: serde_json::Error| Status::internal(error.to_string());
         let mut index = 0;
-        let result =
-            match self.0.write(origin, command, signature.map(signature::from_wire), replaces_declaration).await {
-                ProposeOutcome::Settled(settled, at) => {
-                    index = at;
-                    match settled {
-                        Ok(outcome) => ReplyResult::Outcome(serde_json::to_vec(&outcome).map_err(internal)?),
-                        Err(refusal) => ReplyResult::Refusal(serde_json::to_vec(&refusal).map_err(internal)?),
-                    }
+        let result = match self.0.write(origin, command, authorship, replaces_declaration).await {
+            ProposeOutcome::Settled(settled, at) => {
+                index = at;
+                match settled {
+                    Ok(outcome) => ReplyResult::Outcome(serde_json::to_vec(&outcome).map_err(internal)?),
+                    Err(refusal) => ReplyResult::Refusal(serde_json::to_vec(&refusal).map_err(internal)?),
                 }
-                ProposeOutcome::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
-                ProposeOutcome::Failed(why) => return Err(Status::unavailable(why)),
-            };
+            }
+            ProposeOutcome::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
+            ProposeOutcome::Failed(why) => return Err(Status::unavailable(why)),
+        };
         Ok(Response::new(ProposeReply { result: Some(result), index }))
     }
 }

@@ -10,7 +10,7 @@
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
-//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness, the registry's revision and other gateways' versions in health reports; copies of a sibling's state; dropping expired keys from the deny list |
+//! | 7 | 0.5.0 | the portable hash for session affinity; identities, the catalog's freshness, the registry's revision and other gateways' versions in health reports; copies of a sibling's state; dropping expired keys from the deny list; people in the audit log |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`required_protocol`])
 //! is written only when every replica supports that protocol, and a replica refuses any entry that it does not fully
@@ -48,6 +48,8 @@ pub(crate) const PORTABLE_AFFINITY: u32 = 7;
 pub const P384_ROOTS: u32 = 7;
 /// The protocol that lets the leader drop expired keys from the deny list.
 const KEY_EXPIRY: u32 = 7;
+/// The protocol that added the person behind a command to log entries and audit records.
+pub(crate) const ATTRIBUTIONS: u32 = 7;
 /// The protocol version that added per-cluster terms (`SetTerms`), and [further commands](Command::needs_protocol_6).
 pub const TERMS: u32 = 6;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
@@ -323,6 +325,11 @@ impl Protocols {
             .get(&replica)
             .and_then(|spoken| Spoken::supported().latest_common_version(spoken))
             .unwrap_or(EARLIEST)
+    }
+
+    /// The last known version of each gateway.
+    pub(crate) fn last_known(&self) -> &PeerProtocols {
+        &self.last_known
     }
 
     /// The committed state.

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use isthmus_identity::{IdentityError, LiveIdentity, PrivateKey, has_signed, sha256};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::attribution::{Attribution, SignedAttribution};
 use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::node::{NodeId, Requests};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
@@ -18,6 +19,8 @@ use tokio::sync::watch;
 /// Begins every signed text. Signatures of TLS handshakes, which the same key makes, begin with 64 spaces (RFC 8446
 /// §4.4.3).
 const CONTEXT: &[u8] = b"isthmus registry command\0";
+/// Begins the signed text of an attribution.
+const ATTRIBUTION_CONTEXT: &[u8] = b"isthmus registry attribution\0";
 
 /// Signs this gateway's proposals. Clones share the sequence number.
 #[derive(Clone)]
@@ -51,6 +54,20 @@ impl Signer {
             }
         }
     }
+
+    /// Binds `by` to the command with this signature. If that fails, the leader refuses the attempt as not signed.
+    pub(crate) fn sign_attribution(&self, by: &Attribution, command: Option<&Signature>) -> SignedAttribution {
+        let signature = command.and_then(|command| self.identity.key()?.sign(&attribution_bytes(by, command)).ok());
+        SignedAttribution { by: by.clone(), signature: Blob(signature.unwrap_or_default()) }
+    }
+}
+
+/// The signed bytes of an attribution. They contain the command's signature, so that they fit no other entry.
+fn attribution_bytes(by: &Attribution, command: &Signature) -> Vec<u8> {
+    let mut text = ATTRIBUTION_CONTEXT.to_vec();
+    // Strings and numbers can always be serialized.
+    let _ = serde_json::to_writer(&mut text, &(command, by));
+    text
 }
 
 /// The bytes that are signed. Every version serializes a command in the same way, which the files of `tests/fixtures`
@@ -101,12 +118,18 @@ pub(crate) fn verify_signature(registry: &Registry, entry: &RegistryEntry) -> Re
     if let Command::Readmit { request } = &entry.command {
         verify_readmission(request)?;
     }
-    let Some(Signature { node: id, number, key, bytes }) = &entry.signature else { return Ok(()) };
+    let Some(signature @ Signature { node: id, number, key, bytes }) = &entry.signature else { return Ok(()) };
     let Some(node) = registry.nodes().get(id).filter(|_| registry.requires_signatures()) else { return Ok(()) };
     let digest = sha256(&key.0);
     // The gateway requested this key's certificate itself, in a signed command or when it joined.
     let is_own = node.issued.iter().any(|issued| issued.gateway_key == digest);
-    if is_own && has_signed(&key.0, &signed_bytes(registry, *id, *number, &entry.command), &bytes.0) {
+    let is_attribution_genuine = entry.attribution.as_ref().is_none_or(|attribution| {
+        has_signed(&key.0, &attribution_bytes(&attribution.by, signature), &attribution.signature.0)
+    });
+    if is_own
+        && is_attribution_genuine
+        && has_signed(&key.0, &signed_bytes(registry, *id, *number, &entry.command), &bytes.0)
+    {
         return Ok(());
     }
     Err(Refusal::NotSigned { origin: entry.origin.clone() })

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Applied, LogEntry};
 use isthmus_federation::store::{self, Disk, LogStore, OpenError, StateMachine};
+use isthmus_model::registry::attribution::{Attribution, SignedAttribution};
 use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_tests::harness::HANG_GUARD;
@@ -88,5 +89,48 @@ async fn leader_cannot_forge_entries_of_another_cluster() {
         let entry = LogEntry { log_id: at, payload: EntryPayload::Normal(forged.into()) };
         let refused = Refusal::NotSigned { origin: west_place.name.cluster.clone() };
         assert_eq!(machine.apply([entry]).await.expect("applied"), [Applied::Each(vec![Err(refused)])], "{what}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_cannot_forge_the_attribution_of_a_command() {
+    let (east_place, east) = founder().await;
+    let (west_place, west) = joined("us-west", &east).await;
+    west.sees("that a new federation signs", |registry| registry.requires_signatures()).await;
+    let because = |reason: &str| Attribution { reason: Some(reason.to_owned()), ..Attribution::default() };
+    for (draining, reason) in [(true, "maintenance"), (false, "it is over")] {
+        let drain = Command::Drain { cluster: west_place.name.cluster.clone(), draining };
+        west.handle.propose_for(drain, &because(reason)).await.expect("agreed");
+    }
+    west.stop().await;
+    east.stop().await;
+
+    // Replay the log up to the last command.
+    let (mut log, mut machine) = open_when_released(&east_place.data().registry_path()).await;
+    let entries = log.try_get_log_entries(..).await.expect("read");
+    let attributed = |entry: &LogEntry| match &entry.payload {
+        EntryPayload::Normal(batch) => {
+            batch.entries().iter().find(|write| write.attribution.is_some()).map(|write| (entry.log_id, write.clone()))
+        }
+        _ => None,
+    };
+    let writes: Vec<_> = entries.iter().filter_map(attributed).collect();
+    let [(_, first), (at, genuine)] = &writes[..] else { panic!("not two attributions: {writes:?}") };
+    let (last, _) = machine.applied_state().await.expect("read");
+    let earlier = entries.into_iter().filter(|entry| Some(entry.log_id) > last && entry.log_id < *at);
+    machine.apply(earlier).await.expect("applied");
+
+    let signed = *genuine.attribution.clone().expect("attributed");
+    for (what, attribution, is_accepted) in [
+        ("another reason", Some(SignedAttribution { by: because("forged"), ..signed.clone() }.into()), false),
+        ("that of another command", first.attribution.clone(), false),
+        ("no signature", Some(SignedAttribution { signature: Default::default(), ..signed }.into()), false),
+        ("none, as a leader of 0.4.0 writes it", None, true),
+    ] {
+        let write = RegistryEntry { attribution, ..genuine.clone() };
+        let entry = LogEntry { log_id: *at, payload: EntryPayload::Normal(write.into()) };
+        let applied = machine.apply([entry]).await.expect("applied");
+        let refused = Refusal::NotSigned { origin: west_place.name.cluster.clone() };
+        assert_eq!(applied != [Applied::Each(vec![Err(refused)])], is_accepted, "{what}");
     }
 }

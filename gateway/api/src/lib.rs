@@ -53,7 +53,7 @@
 //! | `GET /v1/ca/issued` | [`CaCertificates`] |
 //! | `POST /v1/ca/certificates` with [`Signed`](ca_files::Signed) | [`CaIssued`] |
 //!
-//! Any other answer is a [`Failure`] with a status of 4xx or 5xx.
+//! Any other answer is a [`Failure`] with a status of 4xx or 5xx. A request may have an [`ActorClaim`] in a header.
 
 use std::net::SocketAddr;
 
@@ -68,6 +68,7 @@ use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+mod actor;
 pub mod ca;
 pub mod ca_files;
 mod ca_requests;
@@ -87,6 +88,7 @@ pub mod time;
 mod tokens;
 mod traffic;
 
+pub use actor::{ACTOR_HEADER, ActorClaim, ClaimedUser};
 pub use ca_requests::{CaCertificates, CaIssued, CaRequest, CaRequests, Issuance};
 pub use events::{Event, EventKey, EventKind, Events};
 pub use explain::{CallExamples, EntryPoint, ExplainRequest, Explanation, Step, StepState};

@@ -7,7 +7,8 @@ use super::cluster::{describe_role, describe_terms};
 use super::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
-The federation keeps the last thousand records.
+The federation keeps the last thousand records. A user is proven if the gateway has verified the name,
+and claimed if the command has only stated it. Backups and taps are in the gateways' logs.
 
 Examples:
   isthmus audit list
@@ -21,9 +22,17 @@ pub(crate) enum Command {
 }
 
 pub(super) fn table(audit: &Audit) -> String {
-    let mut table = Table::new(&["WHEN", "BY", "WHAT"]);
+    let mut table = Table::new(&["WHEN", "BY", "USER", "WHAT"]);
     for record in &audit.records {
-        table.row([time::moment(record.at), record.origin.to_string(), describe(&record.event)]);
+        let by = record.by.clone().unwrap_or_default();
+        let user = by.user.map(|user| user.to_string()).unwrap_or_default();
+        let claimant = by.claimed_by.map(|name| format!(" as {name}")).unwrap_or_default();
+        let mut what = describe(&record.event);
+        let is_shown = |reason: &String| matches!(&record.event, AuditEvent::Fenced { why, .. } if why == reason);
+        if let Some(reason) = by.reason.filter(|reason| !is_shown(reason)) {
+            what = format!("{what}: {reason}");
+        }
+        table.row([time::moment(record.at), record.origin.to_string(), user + &claimant, what]);
     }
     table.to_string()
 }

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::kube::{self, open_tunnel};
-use super::{CliError, notify};
+use super::{CliError, actor, notify};
 
 /// The connect timeout, to the same machine or through a Kubernetes API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +41,14 @@ pub enum AdminAddress {
 }
 
 impl AdminAddress {
+    /// The kubeconfig's context, if the gateway is asked through Kubernetes.
+    fn context(&self) -> Option<&str> {
+        match self {
+            Self::Context(context, _) => Some(context),
+            Self::Socket(_) | Self::Port(_) => None,
+        }
+    }
+
     /// Returns advice for when the gateway is unreachable.
     pub(super) fn connection_advice(&self, error: &io::Error) -> &'static str {
         match self {
@@ -205,13 +213,17 @@ impl AdminClient {
             AdminAddress::Socket(_) | AdminAddress::Context(..) => "localhost",
             AdminAddress::Port(authority) => authority,
         };
-        let request = Request::builder()
+        let is_audited = method != Method::GET;
+        let mut request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, host)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|error| CliError::Failed(error.to_string()))?;
+        if is_audited && let Some(claim) = actor::header(self.address.context()).await {
+            request.headers_mut().insert(api::ACTOR_HEADER, claim);
+        }
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
         let sender = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let mut sender = sender.map_err(|error| self.unreachable(error))?;

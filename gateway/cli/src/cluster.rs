@@ -15,7 +15,7 @@ use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::terms::TermsChange;
 use isthmus_model::registry::token::ClusterRole;
 
-use super::{Asker, CliError, notify};
+use super::{Asker, CliError, actor, notify};
 
 pub(super) const EXAMPLES: &str = "\
 A cluster may evacuate, drain, leave and remove its gateways. Everything else is for clusters that
@@ -57,6 +57,7 @@ Examples:
 
 const FENCE_EXAMPLES: &str = "\
 Its keys are refused and its sessions cut wherever the registry is heard, within two seconds.
+A fence needs --reason.
 
 Examples:
   isthmus cluster fence us-west --reason 'its machine was stolen'
@@ -150,11 +151,8 @@ pub(super) enum Command {
     Fence {
         /// The cluster
         cluster: ClusterName,
-        /// The reason, for the audit trail
-        #[arg(long, value_name = "TEXT", required_unless_present = "undo")]
-        reason: Option<String>,
         /// Take the fence back, unless the root was rotated or the cluster has joined again
-        #[arg(long, conflicts_with = "reason")]
+        #[arg(long)]
         undo: bool,
     },
     /// Set whether a cluster keeps the root's key, and whether it may vote
@@ -242,10 +240,12 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             }
             change(asker, &cluster, &MembershipChange::Leave {}).await
         }
-        Command::Fence { cluster, reason: Some(why), .. } => {
+        Command::Fence { cluster, undo: false } => {
+            let missing = || CliError::Usage("a fence needs a reason: add --reason TEXT".to_owned());
+            let why = actor::REASON.get().cloned().ok_or_else(missing)?;
             change(asker, &cluster, &MembershipChange::Fence { why }).await
         }
-        Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
+        Command::Fence { cluster, undo: true } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
         Command::SetRole { cluster, role } => change(asker, &cluster, &MembershipChange::Role { role }).await,
         Command::SetRegion { cluster, region, .. } => {
             change(asker, &cluster, &MembershipChange::Terms(TermsChange::Region(region))).await

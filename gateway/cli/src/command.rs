@@ -171,6 +171,27 @@ impl Command {
         }
     }
 
+    /// Whether the command may ask a gateway for something that is audited, so that `--reason` applies.
+    pub(crate) fn takes_reason(&self) -> bool {
+        use cluster::Command::{List, SetAddress, Test, TestFailover};
+        match self {
+            Self::Cluster(command) => !matches!(command, List | Test { .. } | TestFailover(_) | SetAddress { .. }),
+            Self::Token(command) => !matches!(command, token::Command::List),
+            Self::ExportRule(command) => !matches!(command, export_rule::Command::List),
+            _ => matches!(
+                self,
+                Self::Install(_)
+                    | Self::Uninstall(_)
+                    | Self::Tap(_)
+                    | Self::AccessLog(_)
+                    | Self::Backup(backup::Command::Create { .. })
+                    | Self::Registry(registry::Command::Takeover(_) | registry::Command::Follow(_))
+                    | Self::Ca(ca::Command::Rotate(_) | ca::Command::SetKeepers { .. })
+                    | Self::Csr(csr::Command::Import(_) | csr::Command::Renew(_))
+            ),
+        }
+    }
+
     /// Runs the command. `context` is the value of `--context`, and `describe` returns all commands of the binary.
     pub(crate) fn run(
         self,

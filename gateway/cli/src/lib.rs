@@ -6,6 +6,7 @@
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway's admin API could not be reached.
 
 mod access_log;
+mod actor;
 mod advice;
 mod asker;
 mod audit;
@@ -138,6 +139,9 @@ struct Global {
     /// The output format
     #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     output: Output,
+    /// The reason for a change, a backup or a tap, for the audit trail
+    #[arg(long, global = true, value_name = "TEXT", value_parser = actor::parse_reason, help_heading = GLOBAL)]
+    reason: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -254,7 +258,7 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
 }
 
 fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
-    let Cli { global: Global { admin, context, output, namespace }, command } = cli;
+    let Cli { global: Global { admin, context, output, namespace, reason }, command } = cli;
     let (is_local, takes_namespace) = match &command {
         AnyCommand::Own(command) => (command.is_local(), command.takes_namespace()),
         AnyCommand::Extension(_) => (true, false),
@@ -268,6 +272,14 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
         return Err(CliError::Usage(
             "-n does not apply to this command, which names no service or workload".to_owned(),
         ));
+    }
+    if let Some(reason) = reason {
+        if !matches!(&command, AnyCommand::Own(own) if own.takes_reason()) {
+            return Err(CliError::Usage(
+                "--reason does not apply to this command, which the audit trail does not record".to_owned(),
+            ));
+        }
+        actor::REASON.get_or_init(|| reason);
     }
     // Add `--context` to suggested commands: this command defaults to kubectl's current context, but the suggested
     // commands do not.

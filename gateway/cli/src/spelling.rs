@@ -45,7 +45,7 @@ const FORMER: [(&str, &str); 34] = [
 ];
 
 /// The options that may stand before or between the words of a command. Each has a value.
-const GLOBAL: [&str; 6] = ["--admin", "--context", "--output", "-o", "--namespace", "-n"];
+const GLOBAL: [&str; 7] = ["--admin", "--context", "--output", "-o", "--namespace", "-n", "--reason"];
 
 /// The words of a command, and one of its flags.
 struct CommandSpelling {

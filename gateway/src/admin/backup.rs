@@ -10,19 +10,24 @@ use axum::response::{IntoResponse, Response};
 use isthmus_api as api;
 use isthmus_federation::backup::BackupError;
 use isthmus_identity::Recipient;
+use serde_json::json;
 
+use super::actor::Actor;
 use super::failure::{AdminError, read_json};
+use crate::audit;
 use crate::backups::seal;
 use crate::state::AdminState;
 
 /// Handles `POST /v1/backup`.
 pub(super) async fn create(
     State(state): State<AdminState>,
+    Actor(by): Actor,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, AdminError> {
     let request: api::BackupRequest = read_json("backup request", body)?;
     let recipient = request.recipient.parse();
     let recipient: Recipient = recipient.map_err(|text: String| AdminError::new(StatusCode::BAD_REQUEST, text))?;
+    audit::log_request("backup", &json!({ "recipient": recipient.to_string() }), &by);
     // Encrypting a large registry takes seconds.
     let sealed = tokio::task::spawn_blocking(move || seal(&state, recipient)).await;
     let sealed = sealed.map_err(|error| AdminError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;

@@ -120,7 +120,7 @@ async fn advance_rotation(state: &AdminState, request: api::Advance) -> Result<a
     if let Some(replica) = state.replica.as_ref().filter(|_| !absent.is_empty()) {
         let gateways = absent.iter().flat_map(|cluster| &cluster.gateways).filter(|gateway| !gateway.done);
         let nodes = gateways.map(|gateway| gateway.node).collect();
-        replica.skip_guests_in_rotation(root, nodes).await?;
+        state.proposals.propose(replica.skip_guests_command(root, nodes)).await?;
     }
     let outcome = state.proposals.propose(Command::AdvanceRotation { root, from }).await?;
     let done = match from {

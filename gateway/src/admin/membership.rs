@@ -18,6 +18,7 @@ use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::removal::LOST_GATEWAY_GRACE;
 use isthmus_model::registry::token::{ClusterRole, Token, TokenId};
 
+use super::actor::Attributed;
 use super::failure::{AdminError, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
 
@@ -50,7 +51,6 @@ pub(super) async fn change(
         state.proposals.propose(command).await
     };
     let changed = outcome? != Outcome::Unchanged;
-    tracing::info!(%cluster, changed, "an operator changed the membership of a cluster");
 
     let now = state.read(SystemTime::now().into());
     let has_had_root_key = takes_root_key(&change) && now.key_holders.includes(&cluster, &now.registry);
@@ -68,7 +68,7 @@ fn takes_root_key(change: &api::MembershipChange) -> bool {
 
 /// Removes gateways that do not answer.
 pub(super) async fn remove_gateways(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     State(now): State<GatewaySnapshot>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::GatewayRemoval>, AdminError> {
@@ -89,7 +89,6 @@ pub(super) async fn remove_gateways(
     };
     let nodes = request.gateways.iter().map(find).collect::<Result<_, _>>()?;
     state.proposals.propose(Command::RemoveGateways { nodes, grace_secs: LOST_GATEWAY_GRACE.as_secs() }).await?;
-    tracing::info!(gateways = ?request.gateways, "an operator removed gateways");
     Ok(Json(request))
 }
 

@@ -11,8 +11,11 @@ use axum::http::StatusCode;
 use isthmus_api::{LogRequest, Logging, TapRequest, Tapped};
 use isthmus_model::name::ServiceName;
 use isthmus_wire::observe::{Tap, Watched};
+use serde_json::json;
 
+use super::actor::Actor;
 use super::failure::{AdminError, read_json};
+use crate::audit;
 use crate::live::{LOG_LASTS_MAX, OrderError};
 use crate::state::AdminState;
 
@@ -29,6 +32,7 @@ impl From<OrderError> for AdminError {
 
 pub(super) async fn tap(
     State(state): State<AdminState>,
+    Actor(by): Actor,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Tapped>, AdminError> {
     let TapRequest { id, service, from, filter, headers } = read_json("tap", body)?;
@@ -38,7 +42,11 @@ pub(super) async fn tap(
         return Err(AdminError::new(StatusCode::FORBIDDEN, message));
     }
     let tap = Tap { id, filter: filter.to_string(), source: from.unwrap_or_default(), headers };
-    let own = state.live.orders().tap(&service, tap.clone())?;
+    let log_start = || {
+        let details = json!({ "service": service, "from": tap.source, "filter": tap.filter, "headers": tap.headers });
+        audit::log_request("tap", &details, &by);
+    };
+    let own = state.live.orders().tap_and_report_start(&service, tap.clone(), log_start)?;
     let own = Watched { sidecars: watchable(&state, &service), ..own };
     let others = match &state.others {
         Some(others) => others.tap_siblings(&service, &tap).await.entries,
@@ -56,6 +64,7 @@ pub(super) async fn tap(
 
 pub(super) async fn log(
     State(state): State<AdminState>,
+    Actor(by): Actor,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Logging>, AdminError> {
     let LogRequest { service, filter, lasts_ms } = read_json("log", body)?;
@@ -63,6 +72,7 @@ pub(super) async fn log(
     if lasts > LOG_LASTS_MAX {
         return Err(AdminError::new(StatusCode::BAD_REQUEST, "a log filter override must last 24 hours at most"));
     }
+    audit::log_request("access_log", &json!({ "service": service, "filter": filter, "lasts_ms": lasts_ms }), &by);
     state.live.orders().log(&service, filter.clone(), lasts)?;
     let own = watchable(&state, &service);
     let others = match &state.others {

@@ -16,6 +16,7 @@ use isthmus_model::registry::token::TokenId;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use super::actor::Attributed;
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{AdminError, read_json};
 use super::{
@@ -212,28 +213,28 @@ async fn sidecar(
 }
 
 async fn create_token(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<api::TokenCreated>), AdminError> {
     Ok((StatusCode::CREATED, Json(tokens::create(&state, read_json("token request", body)?).await?)))
 }
 
 async fn set_exporters(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::ExportRuleSet>, AdminError> {
     Ok(Json(exporters::set_export_rule(&state, read_json("exporters", body)?).await?))
 }
 
 async fn take_certificates(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::CaIssued>, AdminError> {
     Ok(Json(ca_requests::import_certificates(&state, &read_json("certificates", body)?).await?))
 }
 
 async fn revoke_token(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     path: Result<Path<TokenId>, PathRejection>,
 ) -> Result<Json<api::TokenRevoked>, AdminError> {
     let Path(id) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
@@ -255,7 +256,7 @@ async fn evacuation_plan(
 }
 
 async fn change_membership(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     path: Result<Path<ClusterName>, PathRejection>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::MembershipChanged>, AdminError> {

@@ -4,14 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use axum::Extension;
+use axum::{Extension, Router};
 use isthmus_config::GatewayConfig;
 use isthmus_proxy::net::unix;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::{Surface, router};
-use crate::http_server::serve_http;
+use super::{AuthenticatedUser, Surface, router};
+use crate::http_server::{serve_http, serve_http_with};
 use crate::state::AdminState;
 use crate::telemetry::Exposition;
 
@@ -83,10 +83,19 @@ impl AdminServer {
     pub async fn serve(self, state: AdminState, metrics: Exposition, shutdown: CancellationToken) {
         let port = serve_http(self.port, router(state.clone(), Surface::Loopback), shutdown.clone());
         let routes = router(state, Surface::Socket).layer(Extension(metrics));
-        let socket = serve_http(self.socket, routes, shutdown);
+        let socket = serve_http_with(self.socket, routes, with_peer_user, shutdown);
         tokio::join!(port, socket);
         if let Err(error) = std::fs::remove_file(&self.path) {
             tracing::debug!(%error, path = %self.path.display(), "the admin socket was gone already");
         }
+    }
+}
+
+/// Adds the user that the kernel reports for the other end of `stream` to the connection's requests.
+fn with_peer_user(routes: Router, stream: &UnixStream) -> Router {
+    match stream.peer_cred() {
+        Ok(peer) => routes.layer(Extension(AuthenticatedUser::Unix(peer.uid()))),
+        // The socket's mode has admitted the client, so it is served without a name.
+        Err(_) => routes,
     }
 }

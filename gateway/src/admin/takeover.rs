@@ -12,8 +12,11 @@ use isthmus_api as api;
 use isthmus_federation::Handle;
 use isthmus_federation::node::TakeoverPlan;
 use isthmus_model::registry::node::NodeId;
+use serde_json::json;
 
+use super::actor::Actor;
 use super::failure::{AdminError, read_json};
+use crate::audit;
 use crate::state::{AdminState, is_offline};
 
 pub(super) fn routes() -> Router<AdminState> {
@@ -55,18 +58,22 @@ async fn preview_takeover(
 
 async fn take_over(
     State(state): State<AdminState>,
+    Actor(by): Actor,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RegistryChoice>, AdminError> {
     let api::TakeoverRequest { signed, despite_quorum } = read_json("takeover", body)?;
-    replica(&state)?.take_over(signed, despite_quorum).await.map_err(conflict_error)?;
+    audit::log_request("takeover", &json!({ "despite_quorum": despite_quorum }), &by);
+    replica(&state)?.take_over(signed, despite_quorum, Some(by)).await.map_err(conflict_error)?;
     Ok(Json(api::RegistryChoice { cluster: state.config.cluster.clone() }))
 }
 
 async fn follow_registry(
     State(state): State<AdminState>,
+    Actor(by): Actor,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RegistryChoice>, AdminError> {
     let choice: api::RegistryChoice = read_json("choice", body)?;
+    audit::log_request("follow_registry", &json!(choice), &by);
     replica(&state)?.follow_registry_of(choice.cluster.clone()).await.map_err(conflict_error)?;
     Ok(Json(choice))
 }

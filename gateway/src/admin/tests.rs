@@ -203,8 +203,9 @@ async fn minting_a_token_before_founding_returns_503() {
 #[tokio::test]
 async fn minting_a_token_without_a_quorum_returns_503() {
     let mut world = World::sample();
-    world.state.proposals =
-        Proposals::new(|_| std::future::ready(Err(ProposeError::NoQuorum { last: "no leader is known".to_owned() })));
+    world.state.proposals = Proposals::new(|_, _| {
+        std::future::ready(Err(ProposeError::NoQuorum { last: "no leader is known".to_owned() }))
+    });
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 });
     assert_eq!(world.on(Surface::Socket).refusal("POST", "/v1/tokens", request.to_string()).await.0, 503);
 }

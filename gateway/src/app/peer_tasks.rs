@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use super::GatewayContext;
 use super::inputs::SharedWatch;
+use crate::audit;
 use crate::catch_up::CatchUp;
 use crate::peers::{copy_catalog, copy_token_keys};
 use crate::state::AdminState;
@@ -29,6 +30,8 @@ pub(super) fn start_registry_tasks(
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
+    let log_audit = audit::log_records(config.data_dir.clone(), handle.registry());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(log_audit));
     let declared = config.declare.clone().map(|declare| declare.0);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
 }

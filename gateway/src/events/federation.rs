@@ -10,6 +10,7 @@ use isthmus_api::Severity::{self, Bad, Good, Notice};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::audit::AuditEvent::{Drained, Evacuated};
+use isthmus_model::registry::audit::AuditRecord;
 
 use super::Observations;
 use super::services::join_truncated;
@@ -28,6 +29,15 @@ fn keyed_observation(
     (key, Observation { cause, ..Observation::new(severity, message) })
 }
 
+/// Describes the command behind `record`, as the cause of an event.
+fn describe_command(record: &AuditRecord) -> String {
+    let by = record.by.clone().unwrap_or_default();
+    let user = by.user.map(|user| format!(" by {user}")).unwrap_or_default();
+    // The texts come from another cluster's user, and causes are printed as they are.
+    let reason = by.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    format!("a command in {}{user}{reason}", record.origin).replace(char::is_control, " ")
+}
+
 pub(super) fn current_observations(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
     let mut states = Vec::new();
     for cluster in now.clusters().clusters {
@@ -37,7 +47,7 @@ pub(super) fn current_observations(now: &GatewaySnapshot) -> Vec<(EventKey, Obse
         let ordered = || {
             let mut records = now.registry.audit().iter().rev();
             let last = records.find(|record| matches!(&record.event, Evacuated { cluster, .. } | Drained { cluster, .. } if cluster == name));
-            last.map(|record| format!("a command in {}", record.origin))
+            last.map(describe_command)
         };
         if let percent @ 1.. = cluster.evacuated_percent {
             add(Evacuation, Notice, format!("{name} was {percent} % evacuated"), ordered());

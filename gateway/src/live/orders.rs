@@ -35,6 +35,9 @@ pub enum OrderError {
     /// The tap has reached its longest duration.
     #[error("a tap ends after ten minutes")]
     Over,
+    /// The tap's id belongs to a tap on another service, whose requests the client may have no right to see.
+    #[error("a tap with this id watches another service: start the tap again")]
+    OtherService,
     /// The limit on services with a temporary log filter is reached.
     #[error("more is logged for {LOGS_MAX} services already: wait until that ends")]
     TooManyLogs,
@@ -87,6 +90,16 @@ impl ObserveOrders {
     /// # Errors
     /// [`OrderError`].
     pub fn tap(&self, service: &ServiceName, tap: Tap) -> Result<Watched, OrderError> {
+        self.tap_and_report_start(service, tap, || ())
+    }
+
+    /// Like [`tap`](Self::tap), and calls `on_start` if the tap is new.
+    pub(crate) fn tap_and_report_start(
+        &self,
+        service: &ServiceName,
+        tap: Tap,
+        on_start: impl FnOnce(),
+    ) -> Result<Watched, OrderError> {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.taps.retain(|_, running| running.asked + ASKED_WITHIN > now);
@@ -95,10 +108,14 @@ impl ObserveOrders {
         }
         let running = state.taps.entry(tap.id).or_insert_with(|| {
             tracing::info!(%service, filter = tap.filter, "the requests to a service are watched");
+            on_start();
             self.changed.send_replace(());
             let service = service.clone();
             ActiveTap { service, tap, began: now, asked: now, records: Vec::new(), seen: 0, answered: BTreeSet::new() }
         });
+        if running.service != *service {
+            return Err(OrderError::OtherService);
+        }
         if running.began + TAP_LASTS_MAX <= now {
             return Err(OrderError::Over);
         }
@@ -191,6 +208,8 @@ mod tests {
         let ordered = orders.of(&view, here);
         assert!(ordered.taps == [tap()] && ordered.logged == Some(LogFilter::All));
         orders.take(here, vec![Tapped { id: 1, records: vec![vec![7]], seen: 3 }]);
+        let other = "bank/ledger".parse().expect("valid");
+        assert_eq!(orders.tap(&other, tap()), Err(OrderError::OtherService));
         let seen = orders.tap(&service, tap()).expect("it runs");
         assert_eq!((seen.records.len(), seen.seen, seen.answered), (1, 3, 1));
         tokio::time::advance(ASKED_WITHIN).await;

@@ -226,7 +226,7 @@ impl World {
         let registry = Arc::new(Mutex::new(registry));
         let proposed = registry.clone();
         let published = publish.clone();
-        let proposals = Proposals::new(move |command| {
+        let proposals = Proposals::new(move |command, _| {
             let mut registry = proposed.lock();
             let outcome = apply(&mut registry, "us-east", command);
             published.send_replace(Arc::new(registry.clone()));

@@ -50,8 +50,9 @@ async fn failover_events_survive_a_restart_without_quorum() {
 
     west.annotate_export("isthmus.dev/share: '30'");
     east.event("us-west set share 30 %", true).await;
-    east.ask(["cluster", "evacuate", "us-west", "--percent", "20", "--interval", "1s"]).await;
-    assert_eq!(west.event("us-west was 20 % evacuated", false).await["cause"], "a command in us-east");
+    east.ask(["cluster", "evacuate", "us-west", "--percent", "20", "--interval", "1s", "--reason", "a drill"]).await;
+    let cause = west.event("us-west was 20 % evacuated", false).await["cause"].to_string();
+    assert!(cause.contains("a command in us-east by ") && cause.contains("): a drill"), "{cause}");
     assert_eq!(west.ask(["status"]).await["ongoing"][0]["kind"], "evacuation");
 
     // A new gateway has the history of its sibling.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 
+use super::attribution::Attribution;
 use super::command::ExportScope;
 use super::node::NodeId;
 use super::terms::TermsChange;
@@ -196,6 +197,9 @@ pub struct AuditRecord {
     pub at: UnixMillis,
     /// The cluster whose gateway proposed the command.
     pub origin: ClusterName,
+    /// The person who ran the command. Absent for what gateways do by themselves. Since protocol 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<Attribution>,
     /// The event.
     #[serde(flatten)]
     pub event: AuditEvent,
@@ -212,6 +216,17 @@ impl AuditRecord {
             _ => &self.origin,
         }
     }
+}
+
+/// Returns the number of `records` that the log already had when it was `earlier`. They come first, because records are
+/// evicted anywhere, but added only at the end.
+#[must_use]
+pub fn count_known(records: &Vector<AuditRecord>, earlier: &Vector<AuditRecord>) -> usize {
+    if records.ptr_eq(earlier) {
+        return records.len();
+    }
+    let mut earlier = earlier.iter();
+    records.iter().take_while(|record| earlier.any(|known| known == *record)).count()
 }
 
 /// Evicts the oldest record of the cluster that caused the most, if the log is full. A cluster that floods the log

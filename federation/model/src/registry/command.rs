@@ -10,6 +10,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::attribution::SignedAttribution;
 use super::declaration::Declaration;
 use super::node::{Introduction, Issued, NodeCertificates, NodeId, NodeRecord, Requests};
 use super::readmission::Readmission;
@@ -39,13 +40,16 @@ pub struct RegistryEntry {
     /// signatures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
+    /// The person who ran the command, for the audit log. Since protocol 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attribution: Option<Box<SignedAttribution>>,
 }
 
 impl RegistryEntry {
-    /// An entry without a signature.
+    /// An entry without a signature or an attribution.
     #[must_use]
     pub fn new(origin: ClusterName, at: UnixMillis, command: Command) -> Self {
-        Self { origin, at, command, signature: None }
+        Self { origin, at, command, signature: None, attribution: None }
     }
 }
 

@@ -27,7 +27,7 @@ pub const DENIED_BY_ITSELF_MAX: usize = 1_000;
 pub const DENIED_MARGIN: Duration = Duration::from_secs(3_600);
 /// Maximum number of records of clusters that left or were fenced.
 pub const DEPARTED_MAX: usize = 1_000;
-/// Maximum length of the reason for a fence, in bytes.
+/// Maximum length of the reason for a fence or another command, in bytes.
 pub const WHY_LEN_MAX: usize = 256;
 
 /// An entry of the deny list.
@@ -313,7 +313,7 @@ impl Registry {
     /// Whether a gateway needs protocol 7 to read this registry.
     #[must_use]
     pub fn needs_protocol_7(&self) -> bool {
-        self.has_forgotten_keys
+        self.has_forgotten_keys || self.has_attributions
     }
 
     pub(super) fn forget_expired_keys(&mut self, at: UnixMillis) -> Outcome {

@@ -1,6 +1,7 @@
 //! Example-based tests of the registry: every refusal, and that it changes nothing; redemption; ownership; limits. The
 //! invariants for *any* sequence of entries are in [`properties`].
 
+mod attributions;
 mod declarations;
 mod departures;
 mod exposure;

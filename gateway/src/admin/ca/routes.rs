@@ -9,6 +9,7 @@ use isthmus_api::ca as api;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 
+use crate::admin::actor::Attributed;
 use crate::admin::failure::{AdminError, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
 
@@ -32,19 +33,19 @@ pub(in crate::admin) fn changes() -> Router<AdminState> {
 }
 
 async fn start(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RotationStarted>, AdminError> {
     let api::RotationRequest { next } = read_json("rotation", body)?;
     super::start(&state, next).await.map(Json)
 }
 
-async fn abort(State(state): State<AdminState>) -> Result<Json<api::RotationChanged>, AdminError> {
+async fn abort(Attributed(state): Attributed) -> Result<Json<api::RotationChanged>, AdminError> {
     super::abort(&state).await.map(Json)
 }
 
 async fn set_keepers(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::KeepersSet>, AdminError> {
     let api::KeepersRequest { clusters } = read_json("keepers", body)?;
@@ -53,7 +54,7 @@ async fn set_keepers(
 }
 
 async fn advance(
-    State(state): State<AdminState>,
+    Attributed(state): Attributed,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::RotationChanged>, AdminError> {
     super::advance_rotation(&state, read_json("advance", body)?).await.map(Json)

@@ -1,0 +1,26 @@
+//! The statement of a command about its user.
+
+use isthmus_model::registry::attribution::UserKind;
+use serde::{Deserialize, Serialize};
+
+/// The request header with an [`ActorClaim`] as JSON. Gateways of 0.4.0 ignore it; they would refuse a field in the
+/// body.
+pub const ACTOR_HEADER: &str = "isthmus-actor";
+
+/// A command's statement about who runs it, and why. The gateway cannot verify it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActorClaim {
+    /// The user, if that is not the Unix user who opens the socket.
+    pub user: Option<ClaimedUser>,
+    /// The value of `--reason`.
+    pub reason: Option<String>,
+}
+
+/// The user that a command names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimedUser {
+    /// The system that knows the name.
+    pub kind: UserKind,
+    /// The name.
+    pub name: String,
+}
