@@ -5,6 +5,7 @@
 //! is in the label `isthmus.dev/sidecar`.
 
 mod attachment;
+mod definitions;
 pub(crate) mod gateways;
 mod imports;
 mod index;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub use attachment::{Detached, detached};
+pub use definitions::{MCS_GROUP, MCS_KINDS};
 use gateways::IngressKind;
 pub use gateways::{
     CLAIMS_ANNOTATION, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing,
@@ -75,7 +77,14 @@ impl ObjectSource {
         let guard = stop.clone().drop_guard();
         let fallback = FallbackCatalog::load(file);
         let before = fallback.catalog.borrow().clone();
+        // Only a gateway that the chart has installed serves Gateway objects.
+        let is_installed = options.has_gateways;
         let mut following = Following::start(client, options, &before, &stop);
+        if is_installed {
+            tokio::spawn(
+                stop.clone().run_until_cancelled_owned(following.watcher.clone().check_installed_definitions()),
+            );
+        }
         let first = following.first(before).await;
         let (publisher, state) = channel::channel(Arc::new(SourceState::first(first)));
         tokio::spawn(stop.run_until_cancelled_owned(following.publish(fallback.clone(), publisher)));
@@ -139,6 +148,7 @@ fn names_server(policy: &TrafficPolicy) -> bool {
 /// The index and the channel that delivers its changes.
 struct Following {
     index: KubeIndex,
+    watcher: KubeWatcher,
     changed: mpsc::Receiver<IndexUpdate>,
     /// The kinds that have not been listed yet.
     awaited: BTreeSet<WatchedResource>,
@@ -172,14 +182,14 @@ impl Following {
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().imports()));
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_pods()));
         let (named, wanted) = channel::channel(None);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.named(wanted)));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().named(wanted)));
         let others = [ObjectKind::Service, ObjectKind::EndpointSlice, ObjectKind::ConfigMap];
         let objects = CUSTOM.into_iter().chain(others).map(WatchedResource::Objects);
         let awaited = objects
             .chain([WatchedResource::Pods, WatchedResource::Namespaces, WatchedResource::Imports])
             .chain(IngressKind::ALL.map(WatchedResource::Ingress))
             .collect();
-        Self { index, changed, awaited, named, disconnected_at: None }
+        Self { index, watcher, changed, awaited, named, disconnected_at: None }
     }
 
     /// Returns the initial state from the API server. After [`LIST_WITHIN`], returns the saved catalog `before`

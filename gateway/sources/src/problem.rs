@@ -39,6 +39,8 @@ pub enum ProblemCause {
     MissingProvider,
     /// The instances of a ServiceEntry expect mutual TLS, and are called in plaintext.
     PlaintextEntry,
+    /// The CustomResourceDefinition of a kind has disappeared.
+    MissingDefinition,
 }
 
 /// An error or warning, with its location.

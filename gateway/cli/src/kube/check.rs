@@ -20,7 +20,7 @@ use isthmus_api::{NameLookup, Status};
 use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK, ZONE};
 use isthmus_model::decision::voters::VOTERS_MIN;
 use isthmus_settings::sidecar::INBOUND_PORT;
-use isthmus_sources::{Problem, ProblemSeverity, ReadOptions, SIDECAR_LABEL};
+use isthmus_sources::{MCS_GROUP, Problem, ProblemSeverity, ReadOptions, SIDECAR_LABEL};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
@@ -49,9 +49,6 @@ Examples:
   isthmus check -f manifests/
   # And whether the cluster has the objects that they refer to
   isthmus check -f manifests/ --context us-east";
-
-/// The Multi-Cluster Services API.
-const MCS_GROUP: &str = "multicluster.x-k8s.io";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -205,6 +202,7 @@ impl Installation {
                 .push(error_finding(what, format!("kubectl --context {} -n {NAMESPACE} describe pods", self.context)));
         }
         findings.extend(stranded::check_gateways(&self.client, &self.context).await);
+        findings.extend(definitions::find_deleted_crds(&self.client, &self.install_definitions()).await?);
         findings.extend(self.check_federation().await?);
         findings.extend(self.check_dns_lookup().await);
         findings.extend(certificates::check_listeners(&self.client, SystemTime::now()).await);
@@ -286,6 +284,14 @@ impl Installation {
                 format!("{upgrade} --kube-context {context} --namespace {NAMESPACE} --reset-then-reuse-values")
             }
             None => format!("isthmus install --context {context}"),
+        }
+    }
+
+    /// The command that applies the chart's CRDs again. Helm does that only in a first installation.
+    fn install_definitions(&self) -> String {
+        match self.release {
+            Some(_) => format!("helm show crds CHART | kubectl --context {} apply -f -", self.context),
+            None => self.install(),
         }
     }
 

@@ -23,6 +23,7 @@ use super::imports::DIVERT_LABEL;
 use super::overflow::NamespaceOverflow;
 use super::route_hosts::RouteHosts;
 use crate::catalog::{self, JoinedServices, PodRecord, PodRecords, ReferenceError, service_of};
+use crate::check::GroupKind;
 use crate::object::{FieldError, Object, ObjectKey, ObjectKind, check_name, group_kind_versions};
 use crate::problem::ProblemSeverity;
 use crate::shares::ObjectQuotas;
@@ -82,6 +83,11 @@ pub(super) enum IndexUpdate {
     ListEnds(WatchedResource),
     /// The watch failed and is retried (`Some`), or has recovered (`None`).
     Failed(WatchedResource, Option<String>),
+    /// The definition of a kind that is needed, or was in use, exists or is missing.
+    Definition {
+        kind: GroupKind,
+        is_served: bool,
+    },
     /// Warnings about labels and annotations on the watched objects that have no effect.
     MetadataWarnings(WatchedResource, BTreeSet<String>),
 }
@@ -141,6 +147,7 @@ pub(super) struct KubeIndex {
     /// Whether a service of the catalog has instances with host names.
     has_host_names: bool,
     failures: BTreeMap<WatchedResource, String>,
+    missing_definitions: BTreeSet<GroupKind>,
     metadata_warnings: BTreeMap<WatchedResource, BTreeSet<String>>,
     /// The number of objects per namespace, including ingress objects.
     shares: ObjectQuotas,
@@ -219,6 +226,8 @@ impl KubeIndex {
                 self.rules_changed |= self.overflow.end_list(watched);
             }
             IndexUpdate::MetadataWarnings(watched, found) => drop(self.metadata_warnings.insert(watched, found)),
+            IndexUpdate::Definition { kind, is_served: true } => drop(self.missing_definitions.remove(&kind)),
+            IndexUpdate::Definition { kind, is_served: false } => drop(self.missing_definitions.insert(kind)),
             IndexUpdate::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
             IndexUpdate::Failed(watched, None) => drop(self.failures.remove(&watched)),
         }

@@ -24,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::attachment::parents;
+use super::definitions::{CHECK_EVERY, definition_update};
 use super::gateways::IngressKind;
 use super::imports::GATEWAY_NAMESPACE;
 use super::index::{IndexUpdate, ParsedObject, PodName, WatchedResource};
@@ -221,18 +222,28 @@ impl KubeWatcher {
         follow: impl Fn(ApiResource) -> F,
     ) {
         let mut missing_since = None;
+        let mut was_served = false;
         loop {
-            let (pause, outcome) = match self.served_version(group, name, versions).await {
+            let served = self.served_version(group, name, versions).await;
+            if was_served
+                && let Ok(resource) = &served
+                && self.send(definition_update(group, name, resource.is_some())).await.is_err()
+            {
+                return;
+            }
+            let (pause, outcome) = match served {
                 Ok(Some(resource)) => {
                     missing_since = None;
                     let outcome = follow(resource).await;
                     is_expected = true;
+                    was_served = true;
                     (WATCH_BACKOFF.max, outcome)
                 }
                 // An API server that has just started may not serve the kind yet.
                 Ok(None) if is_expected && missing_since.get_or_insert_with(Instant::now).elapsed() < MISSING_MAX => {
                     (WATCH_BACKOFF.max, Ok(()))
                 }
+                Ok(None) if was_served => (CHECK_EVERY, self.report_absent(watched).await),
                 Ok(None) => (DISCOVER_EVERY, self.report_absent(watched).await),
                 Err(reason) => {
                     missing_since = None;
@@ -262,7 +273,12 @@ impl KubeWatcher {
 
     /// Returns the latest version of a kind that the API server serves. Returns `None` only if discovery succeeds and
     /// does not list the kind, because a proxy in front of the server may answer any request with 404.
-    async fn served_version(&self, group: &str, name: &str, versions: &[&str]) -> Result<Option<ApiResource>, String> {
+    pub(super) async fn served_version(
+        &self,
+        group: &str,
+        name: &str,
+        versions: &[&str],
+    ) -> Result<Option<ApiResource>, String> {
         let groups = self.client.list_api_groups().await.map_err(|error| error_chain(&error))?.groups;
         let Some(served) = groups.into_iter().find(|served| served.name == group) else { return Ok(None) };
         let is_served = |version: &&&str| served.versions.iter().any(|served| served.version == **version);
@@ -367,7 +383,7 @@ impl KubeWatcher {
         }
     }
 
-    async fn send(&self, change: IndexUpdate) -> Result<(), IndexDropped> {
+    pub(super) async fn send(&self, change: IndexUpdate) -> Result<(), IndexDropped> {
         self.changes.send(change).await.map_err(|_| IndexDropped)
     }
 }

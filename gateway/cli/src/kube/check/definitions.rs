@@ -1,8 +1,8 @@
-//! The resource definitions of other projects that manifests need in a cluster.
+//! The resource definitions that an installation or manifests need in a cluster.
 
 use std::collections::BTreeSet;
 
-use isthmus_sources::GroupKind;
+use isthmus_sources::{GroupKind, MCS_GROUP, MCS_KINDS};
 use kube::error::DiscoveryError;
 use kube::{Client, Error, discovery};
 
@@ -50,10 +50,8 @@ pub(super) async fn find_missing_crds(
     for (groups, name, file) in PROJECTS {
         let mut lacking = Vec::new();
         for GroupKind { group, kind } in kinds.iter().filter(|kind| kind.group.ends_with(groups)) {
-            match discovery::group(client, group).await {
-                Ok(group) if group.recommended_kind(kind).is_some() => {}
-                Ok(_) | Err(Error::Discovery(DiscoveryError::MissingApiGroup(_))) => lacking.push(kind.as_str()),
-                Err(error) => return Err(failed("cannot look for the kinds of the manifests", &error)),
+            if !is_served(client, group, kind).await? {
+                lacking.push(kind.as_str());
             }
         }
         if !lacking.is_empty() {
@@ -62,6 +60,32 @@ pub(super) async fn find_missing_crds(
         }
     }
     Ok(findings)
+}
+
+/// Returns a finding for each definition of the installation that is missing. `install` is the command that applies them.
+///
+/// # Errors
+/// When the API server does not answer.
+pub(super) async fn find_deleted_crds(client: &Client, install: &str) -> Result<Vec<CheckFinding>, CliError> {
+    let mut findings = Vec::new();
+    for kind in MCS_KINDS {
+        if !is_served(client, MCS_GROUP, kind).await? {
+            let what = format!("the CRD of {kind} is missing, and all {kind}s with it");
+            let then = if kind == "ServiceExport" { ", and then your ServiceExports," } else { "" };
+            findings.push(error_finding(format!("{what}. Apply it{then} again:"), install));
+        }
+    }
+    Ok(findings)
+}
+
+async fn is_served(client: &Client, group: &str, kind: &str) -> Result<bool, CliError> {
+    match discovery::group(client, group).await {
+        Ok(group) => Ok(group
+            .versions()
+            .any(|version| group.versioned_resources(version).iter().any(|(resource, _)| resource.kind == kind))),
+        Err(Error::Discovery(DiscoveryError::MissingApiGroup(_))) => Ok(false),
+        Err(error) => Err(failed(format_args!("cannot look for the kind {kind}"), &error)),
+    }
 }
 
 #[cfg(test)]

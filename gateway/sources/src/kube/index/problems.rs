@@ -9,6 +9,7 @@ use super::{IndexedObject, KubeIndex};
 use crate::annotations;
 use crate::catalog::service_of;
 use crate::kube::attachment::is_foreign;
+use crate::kube::definitions;
 use crate::object::service::EXTERNAL_NAME_ADVICE;
 use crate::object::{ExportMode, Object, ObjectKey, ObjectKind};
 use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems, printable};
@@ -32,6 +33,7 @@ impl KubeIndex {
             let reason = format!("the Kubernetes API does not list {watched}: {reason}; the last known state stays");
             problems.push(limit, Problem::of_source(&reason));
         }
+        self.missing_definitions.iter().for_each(|kind| problems.push(limit, definitions::missing(kind)));
         self.overflow.reasons().for_each(|reason| problems.push(limit, Problem::of_source(&reason)));
         for (namespace, error) in
             self.namespaces.iter().filter_map(|(name, labels)| Some((name, ExportMode::from_labels(labels).err()?)))
