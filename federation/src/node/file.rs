@@ -28,7 +28,8 @@ pub enum StartError {
     Seed(#[from] SeedError),
     /// The registry file recorded in `node.json` is missing.
     #[error(
-        "the registry at {path}, which this gateway had, is gone. If a restore or a recovery was interrupted, run it again. \
+        "the registry at {path}, which this gateway had, is gone. Check that its disk is mounted. \
+         If a restore or a recovery was interrupted, run it again. \
          If the disk was lost and most voters are up, move the data directory away and join again with a new token. If most \
          voters are lost, recover on one that is left (isthmus registry recover) or restore a backup. If that was done on \
          another gateway: isthmus registry discard"

@@ -7,7 +7,7 @@ use isthmus_model::value::time::UnixMillis;
 
 /// The cause and the remedy, once the federation's root has expired.
 pub const ROOT_EXPIRED: &str = "the federation's root certificate has expired, unless this clock is ahead. All \
-     certificates ended with it, so no cluster is at fault, and a rotation cannot run. Replace it with \
+     certificates ended with it, so no cluster is at fault, and a rotation cannot run. Check the clock first. If it is right, replace the root with \
      `isthmus registry recover --root sealed` (docs/how-to/expired-root.md)";
 
 /// The state of a gateway's certificates, and the result of its last membership check.

@@ -58,7 +58,8 @@ pub enum OpenError {
     },
     /// The file is corrupt.
     #[error(
-        "the registry at {path} is damaged: {source}. The disk lost or changed what was written. If most voters are up, move \
+        "the registry at {path} is damaged: {source}. The disk lost or changed what was written: check it first. \
+         If most voters are up, move \
          the data directory away and join again with a new token; if not, recover on one that is left (isthmus registry \
          recover), or move the file away and restore a backup"
     )]

@@ -267,7 +267,9 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// A cluster would be left without a gateway.
-    #[error("cluster {cluster} has no other gateway: remove the cluster with `isthmus cluster leave {cluster} --now`")]
+    #[error(
+        "cluster {cluster} has no other gateway: start this one again. If the whole cluster is gone for good, remove it with `isthmus cluster leave {cluster} --now`"
+    )]
     LastGateway {
         /// The cluster.
         cluster: ClusterName,

@@ -44,26 +44,85 @@ impl GatewaySnapshot {
     fn blocked_upgrade(&self) -> Option<Problem> {
         let mut ids = protocol::blocking_gateways(LATEST, &self.registry, self.status.node, &self.peers);
         ids.retain(|id| self.reach_of(*id) != Reach::Unknown);
-        let late: Vec<&NodeRecord> =
-            ids.iter().filter_map(|id| self.registry.nodes().get(id)).take(GATEWAYS_PER_PROBLEM_MAX).collect();
-        let names = |nodes: &[&NodeRecord]| {
-            Vec::from_iter(nodes.iter().map(|node| format!("{}/{}", node.cluster, node.gateway)))
+        ids.truncate(GATEWAYS_PER_PROBLEM_MAX);
+        if ids.is_empty() {
+            return None;
+        }
+        let with_reach = |reach| {
+            let ids = ids.iter().filter(|id| self.reach_of(**id) == reach);
+            Vec::from_iter(ids.filter_map(|id| self.registry.nodes().get(id)))
         };
+        let running = with_reach(Reach::Up);
+        let stopped = with_reach(Reach::Down);
+
+        let all = names(running.iter().chain(&stopped)).join(", ");
+        let mut why = format!("the new features of this version wait for {all}: an upgrade is half done.");
+        if !running.is_empty() {
+            why += &format!(" {}", self.advise_upgrade(&running));
+        }
+        if !stopped.is_empty() {
+            why += &format!(
+                " Start {} with this version. Only for what is gone for good: {}",
+                names(&stopped).join(", "),
+                self.advise_removal(&stopped)
+            );
+        }
+        Some(Problem::about("upgrade".to_owned(), "notice", &why))
+    }
+
+    fn advise_upgrade(&self, running: &[&NodeRecord]) -> String {
+        let clusters: BTreeSet<&str> = running.iter().map(|node| node.cluster.as_str()).collect();
+        let clusters = Vec::from_iter(clusters).join(", ");
+        let how = if self.is_in_pod { "run `isthmus upgrade` there" } else { "install the new packages there" };
+        format!("Traffic goes on. To finish it in {clusters}, {how} (docs/how-to/upgrade.md).")
+    }
+
+    /// Returns the commands that remove `stopped`. A cluster leaves only if all its gateways are among them.
+    fn advise_removal(&self, stopped: &[&NodeRecord]) -> String {
         let has_sibling = |node: &&NodeRecord| {
-            self.registry.members().any(|(id, other)| other.cluster == node.cluster && !ids.contains(id))
+            self.registry.members().any(|(_, other)| other.cluster == node.cluster && !stopped.contains(&other))
         };
-        let (single, whole): (Vec<&NodeRecord>, Vec<&NodeRecord>) = late.iter().copied().partition(has_sibling);
+        let (single, whole): (Vec<&NodeRecord>, Vec<&NodeRecord>) = stopped.iter().copied().partition(has_sibling);
         let isthmus = self.administrator_command();
         let leaves: BTreeSet<_> =
             whole.iter().map(|node| format!("{isthmus} cluster leave {} --now", node.cluster)).collect();
         let removal =
             (!single.is_empty()).then(|| format!("{isthmus} cluster remove-gateway {}", names(&single).join(" ")));
-        let commands = leaves.into_iter().chain(removal);
-        let why = format!(
-            "the new features of this version wait for {}: start them with this version. To go on without them: {}",
-            names(&late).join(", "),
-            Vec::from_iter(commands).join("; ")
-        );
-        (!late.is_empty()).then(|| Problem::about("upgrade".to_owned(), "notice", &why))
+        Vec::from_iter(leaves.into_iter().chain(removal)).join("; ")
+    }
+}
+
+fn names<'a>(nodes: impl IntoIterator<Item = &'a &'a NodeRecord>) -> Vec<String> {
+    nodes.into_iter().map(|node| format!("{}/{}", node.cluster, node.gateway)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::SystemTime;
+
+    use isthmus_model::health::{PeerHealth, PeerTable};
+
+    use super::*;
+    use crate::state::fixture::World;
+
+    fn advice(reach: Reach, protocol: u32) -> Option<String> {
+        let mut now = World::sample().state.read(SystemTime::now().into());
+        now.peers = Arc::new(PeerTable::unit(2, PeerHealth { reach, protocol, ..PeerHealth::default() }));
+        now.blocked_upgrade().map(|problem| problem.reason)
+    }
+
+    #[test]
+    fn half_done_upgrade_offers_removal_last_and_only_for_stopped_gateways() {
+        let running = advice(Reach::Up, LATEST - 1).expect("a notice");
+        assert!(running.contains("an upgrade is half done") && running.contains("finish it in us-west"), "{running}");
+        assert!(!running.contains("leave") && !running.contains("remove"), "{running}");
+
+        let stopped = advice(Reach::Down, LATEST - 1).expect("a notice");
+        let end =
+            "Start us-west/gw-1 with this version. Only for what is gone for good: isthmus cluster leave us-west --now";
+        assert!(stopped.ends_with(end), "{stopped}");
+
+        assert_eq!(advice(Reach::Up, LATEST), None);
     }
 }

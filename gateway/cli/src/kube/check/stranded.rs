@@ -18,7 +18,7 @@ pub(super) async fn check_gateways(client: &Client, context: &str) -> Vec<CheckF
         let name = pod.name_any();
         let kubectl = format!("kubectl --context {context} -n {NAMESPACE}");
         findings.push(error_finding(
-            format!("gateway {name} {why}. If that node is gone for good, and another gateway here has a quorum, replace it:"),
+            format!("gateway {name} {why}. Start that node. If it is gone for good, and another gateway here has a quorum, replace it:"),
             format!("{kubectl} delete pvc/data-{name} pod/{name} --force --wait=false"),
         ));
     }
