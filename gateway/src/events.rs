@@ -6,6 +6,7 @@
 
 mod callers;
 mod federation;
+mod roles;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +74,8 @@ async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
     sleep(STARTUP_GRACE).await;
     let mut views = state.snapshots.clone();
     let mut before = state.read(SystemTime::now().into());
-    let mut services = services::ServiceEvents::from_snapshot(&before);
+    let failed = state.live.journal().failed_clusters();
+    let mut services = services::ServiceEvents::from_snapshot(&before, failed);
     let mut callers = callers::CallerEvents::default();
     let mut federation = federation::FederationEvents::default();
     loop {

@@ -30,7 +30,7 @@ use isthmus_model::rules::telemetry::{CallCounts, Edge};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
-pub(crate) use journal::{Journal, Observation};
+pub(crate) use journal::{Journal, Observation, STATES_PER_EVENT_MAX};
 pub use orders::{LOG_LASTS_MAX, ObserveOrders, OrderError, Ordered};
 use overloads::OverloadTable;
 use parking_lot::{Mutex, MutexGuard};

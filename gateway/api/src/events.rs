@@ -23,10 +23,13 @@ pub struct Event {
     pub key: EventKey,
     /// The severity.
     pub severity: Severity,
-    /// The description, with duration, count and cause.
+    /// The description, with duration, count and cause. It has each of the `states`.
     pub text: String,
-    /// The cause, if it is known.
+    /// The cause of the present state, or of the worst one once the event has ended, if it is known.
     pub cause: Option<String>,
+    /// The states of an event that has had more than one: the present one first, and then the worst.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub states: Vec<EventState>,
     /// The number of occurrences.
     pub count: u32,
     /// The total duration of all occurrences; null for an instantaneous change.
@@ -35,6 +38,17 @@ pub struct Event {
     pub last_at: UnixMillis,
     /// The end of the event; null while the event is ongoing.
     pub ended_at: Option<UnixMillis>,
+}
+
+/// One state of an event, such as a partial or a complete loss of instances.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventState {
+    /// The description, with duration and cause.
+    pub text: String,
+    /// The cause, if it is known.
+    pub cause: Option<String>,
+    /// The total time in this state.
+    pub duration_ms: Option<u64>,
 }
 
 /// The identity of an event.

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use isthmus_api::{Event, EventKey};
+use isthmus_api::{Event, EventKey, EventState};
 use isthmus_model::value::time::UnixMillis;
 
 use super::remote::PeerQuery;
+use crate::live::STATES_PER_EVENT_MAX;
 use crate::state::AdminState;
 
 /// The maximum difference between two gateways' timestamps for the same event.
@@ -33,23 +34,47 @@ pub(super) async fn cluster_events(state: &AdminState, within_ms: u64) -> Vec<Ev
     )
 }
 
-/// Drops each record whose time span is covered by another record of the same event. Every gateway gets the same
+/// Merges each record into another record of the same event that covers its time span. Every gateway gets the same
 /// result.
 fn deduplicate(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
     all.sort_by_key(|event| event.at);
     let end = |event: &Event| event.ended_at.unwrap_or(now);
     let mut kept: BTreeMap<EventKey, Vec<Event>> = BTreeMap::new();
-    for event in all {
+    for mut event in all {
         let same = kept.entry(event.key.clone()).or_default();
-        if same.iter().all(|known| end(&event).since(end(known)) > TIMESTAMP_TOLERANCE) {
-            // Replace a record with the same start and an earlier end: its gateway stopped during the event.
-            same.retain(|known| event.at.since(known.at) > TIMESTAMP_TOLERANCE);
-            same.push(event);
+        if let Some(covering) = same.iter_mut().find(|known| end(&event).since(end(known)) <= TIMESTAMP_TOLERANCE) {
+            add_missed_causes(covering, &event);
+            continue;
         }
+        // Replace a record with the same start and an earlier end: its gateway stopped during the event.
+        let began = event.at;
+        for replaced in same.extract_if(.., |known| began.since(known.at) <= TIMESTAMP_TOLERANCE) {
+            add_missed_causes(&mut event, &replaced);
+        }
+        same.push(event);
     }
     let mut events: Vec<Event> = kept.into_values().flatten().collect();
     events.sort_by_key(|event| event.at);
     events
+}
+
+/// Adds the states of `other` whose causes `event` lacks. Its gateway was down then, or other sidecars saw them.
+fn add_missed_causes(event: &mut Event, other: &Event) {
+    for missed in states_of(other) {
+        let mut states = states_of(event);
+        if states.len() < 2 * STATES_PER_EVENT_MAX && states.iter().all(|state| state.cause != missed.cause) {
+            event.text = format!("{}; also {}", event.text, missed.text);
+            states.push(missed);
+            event.states = states;
+        }
+    }
+}
+
+fn states_of(Event { states, text, cause, duration_ms, .. }: &Event) -> Vec<EventState> {
+    if states.is_empty() {
+        return vec![EventState { text: text.clone(), cause: cause.clone(), duration_ms: *duration_ms }];
+    }
+    states.clone()
 }
 
 #[cfg(test)]
@@ -57,6 +82,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn cause_that_only_one_gateway_saw_is_kept() {
+        let record = |(from, to, cause): (u64, u64, &str)| {
+            let fields = json!({
+                "at": from, "last_at": from, "ended_at": to, "kind": "failover", "detail": "", "severity": "notice",
+                "text": cause, "cause": cause, "count": 1
+            });
+            serde_json::from_value(fields).expect("valid")
+        };
+        for (given, expected) in [
+            ([(0, 90_000, "1 of 2"), (40_000, 50_000, "0 of 2")], "1 of 2; also 0 of 2"),
+            ([(0, 10_000, "0 of 2"), (20_000, 90_000, "1 of 2")], "1 of 2; also 0 of 2"),
+            ([(0, 90_000, "1 of 2"), (1_000, 90_000, "1 of 2")], "1 of 2"),
+        ] {
+            let merged = deduplicate(given.map(record).into(), UnixMillis(900_000));
+            assert_eq!(Vec::from_iter(merged.into_iter().map(|event| event.text)), [expected]);
+        }
+    }
 
     #[test]
     fn deduplicated_records_cover_the_full_duration_of_the_event() {

@@ -13,7 +13,7 @@ use isthmus_model::view::Service;
 use tokio::time::Instant;
 
 use super::Observations;
-use super::services::{TrafficShift, failover_event, join_truncated};
+use super::services::{Portion, TrafficShift, failover_event, join_truncated};
 use crate::live::Observation;
 use crate::state::{AdminState, GatewaySnapshot};
 
@@ -66,7 +66,7 @@ impl CallerEvents {
                 );
                 states.extend([failover_event(
                     &name,
-                    TrafficShift { quantifier: "some ", from: own, left, to: to.as_str(), cause },
+                    TrafficShift { portion: Portion::Some, from: own, left, to: to.as_str(), cause },
                 )]);
             }
         }
@@ -90,7 +90,7 @@ fn standby_failover(notice: &SkipNotice, own: &ClusterName) -> Option<(EventKey,
     let (standby, reason) = notice.failover.as_ref()?;
     let left = notice.skipped.as_ref().unwrap_or(own);
     let to = standby.as_ref().unwrap_or(own).as_str();
-    let quantifier = if *reason == SkipReason::HangProbe { "single " } else { "" };
+    let portion = if *reason == SkipReason::HangProbe { Portion::Single } else { Portion::Percent(100) };
     let cause = match reason {
         SkipReason::NoInstance => format!("{left} reported no healthy instance"),
         SkipReason::Failing => format!("the instances in {left} hang or fail every call"),
@@ -98,7 +98,7 @@ fn standby_failover(notice: &SkipNotice, own: &ClusterName) -> Option<(EventKey,
         SkipReason::Refusing => format!("the instances in {left} refused connections"),
         SkipReason::HangProbe => format!("clients gave up their calls to {left}"),
     };
-    Some(failover_event(&notice.service, TrafficShift { quantifier, from: own, left, to, cause }))
+    Some(failover_event(&notice.service, TrafficShift { portion, from: own, left, to, cause }))
 }
 
 /// Returns a failover event if most responses came from clusters without a planned share, which means that callers have
@@ -129,7 +129,7 @@ fn unplanned_failover(
         let cause = format!("callers avoid the instances in {left}, although these count as ready");
         failover_event(
             &service.name,
-            TrafficShift { quantifier: "most ", from: own, left, to: &join_truncated(unplanned(), " and "), cause },
+            TrafficShift { portion: Portion::Most, from: own, left, to: &join_truncated(unplanned(), " and "), cause },
         )
     })
 }

@@ -9,12 +9,13 @@ use isthmus_model::decision::plan::standby::decide_standby;
 use isthmus_model::decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::service::{Capacity, Endpoint, TrafficClaim};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, TrafficClaim};
 use isthmus_model::value::map::key;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{ClusterSteering, RemoteBackend, Service};
+use isthmus_model::view::{ClusterSteering, RemoteBackend, Service, Steering};
 
 use super::Observations;
+use super::roles::ClusterRoles;
 use crate::live::Observation;
 use crate::state::GatewaySnapshot;
 
@@ -40,11 +41,17 @@ pub(super) struct ServiceEvents {
     /// Since when each service has had an export that its cluster's health report lacks. The report may come without
     /// changing the view, so these services are evaluated at each update.
     unreported: BTreeMap<ServiceName, UnixMillis>,
+    /// The services that may select a role, such as a database's primary.
+    roles: BTreeMap<ServiceName, ClusterRoles>,
 }
 
 impl ServiceEvents {
-    pub(super) fn from_snapshot(now: &GatewaySnapshot) -> Self {
+    /// Begins with the present state. `failed` are the services and clusters of the failovers that went on before.
+    pub(super) fn from_snapshot(now: &GatewaySnapshot, failed: Vec<(ServiceName, ClusterName)>) -> Self {
         let mut services = Self::default();
+        for (name, cluster) in failed.into_iter().filter(|(name, _)| now.snapshot.services.contains_key(name)) {
+            services.roles.entry(name).or_default().restore_loss(cluster);
+        }
         for name in now.snapshot.services.keys() {
             services.evaluate(now, name);
             services.resume_grace_periods(now, name);
@@ -64,19 +71,20 @@ impl ServiceEvents {
         }
     }
 
-    /// Re-evaluates the services that changed between the snapshots, and returns events for their changed exports.
+    /// Re-evaluates the services that changed between the snapshots, and returns events for their changed exports and
+    /// roles.
     pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         // Do this before updating `states`: it needs the previous states, which were valid until now.
         self.expire_grace_periods(now.now);
         let mut changed: BTreeSet<_> = self.unreported.keys().cloned().collect();
         changed.extend(before.snapshot.services.diff(&now.snapshot.services).map(|change| key(change).clone()));
+        let mut changes = Observations::new();
         for name in &changed {
-            self.evaluate(now, name);
+            changes.extend(self.evaluate(now, name));
         }
 
         let were = before.registry.exports();
         let are = now.registry.exports();
-        let mut changes = Observations::new();
         for name in were.changed_services(are) {
             let exporters = are.get(name).into_iter().flat_map(|offers| offers.iter()).map(|(cluster, _)| cluster);
             let added = exporters.filter(|cluster| were.get(name).is_none_or(|offers| offers.get(cluster).is_none()));
@@ -105,7 +113,8 @@ impl ServiceEvents {
         });
     }
 
-    fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
+    /// Updates the states of a service, and returns an event for each cluster that has handed over its role.
+    fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) -> Observations {
         let service = now.snapshot.services.get(name).filter(|service| service.federated);
         if service.is_some_and(|service| service.remotes.iter().any(|remote| is_unreported(now, name, remote))) {
             self.unreported.entry(name.clone()).or_insert(now.now);
@@ -114,12 +123,78 @@ impl ServiceEvents {
         }
 
         let awaits_reports = self.unreported.get(name).is_some_and(|since| now.now.since(*since) < UNREPORTED_GRACE);
-        let states = service.and_then(|service| observe_service(now, service, awaits_reports));
+        let mut offers = service.map(|service| capacities(now, service, awaits_reports)).unwrap_or_default();
+        let selection = service.and_then(|service| RoleSelection::of(now, service));
+        let handovers = match selection {
+            Some(selection) => self.leave_out_replicas(name, selection, &mut offers, now.now),
+            None => {
+                self.roles.remove(name);
+                Observations::new()
+            }
+        };
+
+        let states = service.and_then(|service| observe_service(now, service, &offers));
         match states.filter(|states| !states.is_empty()) {
             Some(states) => self.states.insert(name.clone(), states),
             None => self.states.remove(name),
         };
+        handovers
     }
+
+    /// Removes the clusters of replicas from `offers` while another cluster serves. Returns the handovers.
+    fn leave_out_replicas(
+        &mut self,
+        name: &ServiceName,
+        selection: RoleSelection,
+        offers: &mut Vec<ClusterCapacity<'_>>,
+        now: UnixMillis,
+    ) -> Observations {
+        let serving: BTreeMap<_, _> = offers.iter().map(|offer| (offer.cluster, offer.ready() > 0)).collect();
+        let ready = offers.iter().map(ClusterCapacity::ready).fold(0, u32::saturating_add);
+        let has_replicas = ready == 1 || (ready > 1 && selection == RoleSelection::Declared);
+        let roles = self.roles.entry(name.clone()).or_default();
+        let handed_over = roles.update(&serving, has_replicas, now);
+        if has_replicas {
+            // A former primary's cluster that is down stays a failover until it reports that it has no primary.
+            offers.retain(|offer| offer.capacity.ready > 0 || !roles.is_replica(offer.cluster));
+        }
+
+        let successors = serving.iter().filter(|(_, serves)| **serves).map(|(cluster, _)| cluster);
+        handed_over
+            .iter()
+            .map(|left| handover_event(name, left, &join_truncated(successors.clone(), " and ")))
+            .collect()
+    }
+}
+
+/// The evidence that a service selects instances by their role, so that a healthy cluster can have none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoleSelection {
+    /// The local Service has `close-connections`.
+    Declared,
+    /// This cluster only imports the service, and exports do not carry that option. The service has a TCP port, and so
+    /// counts as a database while it has exactly one ready instance.
+    Possible,
+}
+
+impl RoleSelection {
+    fn of(now: &GatewaySnapshot, service: &Service) -> Option<Self> {
+        // Priorities and shares say where the calls belong.
+        if service.steering().is_some_and(Steering::has_claims) {
+            return None;
+        }
+        if now.source.catalog.services.contains_key(&service.name) {
+            return service.closes_connections().then_some(Self::Declared);
+        }
+        let has_tcp = service.ports.iter().any(|port| matches!(port.protocol, AppProtocol::Tcp | AppProtocol::Detect));
+        (has_tcp && service.remotes.len() > 1).then_some(Self::Possible)
+    }
+}
+
+fn handover_event(service: &ServiceName, left: &ClusterName, to: &str) -> (EventKey, Observation) {
+    let key = EventKey { detail: format!("handover to {to}"), ..event_key(service, EventKind::Failover, Some(left)) };
+    let seen = Observation::new(Severity::Notice, format!("calls went to {to} instead of {left}"));
+    (key, Observation { cause: Some(format!("an instance in {to} took over")), ..seen })
 }
 
 /// A cluster's instances of a service.
@@ -133,6 +208,11 @@ struct ClusterCapacity<'a> {
 }
 
 impl ClusterCapacity<'_> {
+    /// The number of instances that can take calls.
+    fn ready(&self) -> u32 {
+        if self.is_down { 0 } else { self.capacity.ready }
+    }
+
     /// The percentage of its calls that the cluster cannot take.
     fn spillover_percent(&self) -> u32 {
         let Capacity { ready, total } = self.capacity;
@@ -200,10 +280,16 @@ fn remote_capacities<'a>(
     all.filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
 }
 
-fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: bool) -> Option<Observations> {
+/// Lists the capacities of the clusters that offer a service, the local one first.
+fn capacities<'a>(now: &'a GatewaySnapshot, service: &'a Service, awaits_reports: bool) -> Vec<ClusterCapacity<'a>> {
     let own = &now.config.cluster;
     let here = (service.exported_here || service.has_failed_over()).then(|| local_capacity(service, own));
-    let offers: Vec<_> = here.into_iter().chain(remote_capacities(now, service, awaits_reports)).collect();
+    here.into_iter().chain(remote_capacities(now, service, awaits_reports)).collect()
+}
+
+fn observe_service(now: &GatewaySnapshot, service: &Service, offers: &[ClusterCapacity<'_>]) -> Option<Observations> {
+    let own = &now.config.cluster;
+    let here = offers.first().filter(|offer| offer.cluster == own);
     offers.iter().find(|offer| offer.spillover_percent() > 0)?;
     if offers.iter().all(|offer| offer.spillover_percent() == 100) {
         let cause = join_truncated(
@@ -268,8 +354,10 @@ fn observe_service(now: &GatewaySnapshot, service: &Service, awaits_reports: boo
         }
         let stays = left == own && !service.fails_over() && !service.cluster_ips.addresses.is_empty();
         let cause = offer.describe_health() + if stays { "; its local name does not fail over" } else { "" };
-        let part = if percent < 100 { format!("{percent} % of the ") } else { String::new() };
-        Some(failover_event(&service.name, TrafficShift { quantifier: &part, from, left, to: &to, cause }))
+        Some(failover_event(
+            &service.name,
+            TrafficShift { portion: Portion::Percent(percent), from, left, to: &to, cause },
+        ))
     };
     Some(offers.iter().filter_map(state).collect())
 }
@@ -283,7 +371,7 @@ fn unavailable_event(
 ) -> (EventKey, Observation) {
     (
         event_key(&service.name, EventKind::Unavailable, cluster),
-        Observation { severity, what: message, cause: Some(cause) },
+        Observation { severity, what: message, cause: Some(cause), affected_percent: 100 },
     )
 }
 
@@ -295,10 +383,41 @@ fn with_gateways_up(service: &Service) -> Service {
     service
 }
 
+/// The part of the calls that a failover moves.
+#[derive(Clone, Copy)]
+pub(super) enum Portion {
+    Single,
+    Some,
+    Most,
+    Percent(u32),
+}
+
+impl Portion {
+    /// The words before "calls" in a message.
+    fn quantifier(self) -> String {
+        match self {
+            Self::Single => "single ".to_owned(),
+            Self::Some => "some ".to_owned(),
+            Self::Most => "most ".to_owned(),
+            Self::Percent(100) => String::new(),
+            Self::Percent(percent) => format!("{percent} % of the "),
+        }
+    }
+
+    /// The percentage that it stands for at least.
+    fn least_percent(self) -> u32 {
+        match self {
+            Self::Single => 0,
+            Self::Some => 1,
+            Self::Most => 50,
+            Self::Percent(percent) => percent,
+        }
+    }
+}
+
 /// A failover: calls that originate in cluster `from` avoid cluster `left`, and go to the clusters in `to`.
 pub(super) struct TrafficShift<'a> {
-    /// The quantifier before "calls" in the message, such as "most ". Empty if all calls have moved.
-    pub(super) quantifier: &'a str,
+    pub(super) portion: Portion,
     pub(super) from: &'a ClusterName,
     pub(super) left: &'a ClusterName,
     pub(super) to: &'a str,
@@ -307,8 +426,9 @@ pub(super) struct TrafficShift<'a> {
 
 pub(super) fn failover_event(
     service: &ServiceName,
-    TrafficShift { quantifier, from, left, to, cause }: TrafficShift<'_>,
+    TrafficShift { portion, from, left, to, cause }: TrafficShift<'_>,
 ) -> (EventKey, Observation) {
+    let quantifier = portion.quantifier();
     let instead = if from == left { String::new() } else { format!(" instead of {left}") };
     let what = match to == from.as_str() {
         true => format!("{quantifier}calls from {from} stayed there instead of going to {left}"),
@@ -316,7 +436,7 @@ pub(super) fn failover_event(
     };
     (
         EventKey { detail: from.to_string(), ..event_key(service, EventKind::Failover, Some(left)) },
-        Observation { severity: Severity::Notice, what, cause: Some(cause) },
+        Observation { severity: Severity::Notice, what, cause: Some(cause), affected_percent: portion.least_percent() },
     )
 }
 
@@ -359,8 +479,9 @@ pub(super) fn join_truncated(mut all: impl Iterator<Item = impl ToString>, betwe
 #[cfg(test)]
 mod tests {
     use isthmus_model::health::{PeerHealth, PeerTable};
+    use isthmus_model::service::TunnelRules;
     use isthmus_model::value::map::OrdMap;
-    use isthmus_model::view::{Steering, View};
+    use isthmus_model::view::View;
 
     use super::*;
     use crate::state::fixture::World;
@@ -379,7 +500,8 @@ mod tests {
         service.remotes[0].capacity.ready = west;
         Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut().for_each(|gateway| gateway.reach = reach);
         change(&mut service);
-        let states = observe_service(&now, &service, false).unwrap_or_default().into_values();
+        let states =
+            observe_service(&now, &service, &capacities(&now, &service, false)).unwrap_or_default().into_values();
         states.map(|seen| format!("{}: {}", seen.what, seen.cause.unwrap_or_default())).collect()
     }
 
@@ -437,10 +559,41 @@ mod tests {
     }
 
     #[test]
+    fn replica_is_no_failover_but_the_loss_of_the_primary_is() {
+        let world = World::sample();
+        let at = |closes_connections, has_primary: bool, west| {
+            let mut now = world.state.read(UnixMillis(0));
+            let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
+            service.options.local.tunnels =
+                Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
+            service.endpoints = service.endpoints.iter().take(has_primary.into()).cloned().collect();
+            service.remotes[0].capacity = Capacity { ready: west, total: 2 };
+            Arc::make_mut(&mut now.snapshot).services.insert(service.name.clone(), Arc::new(service));
+            now
+        };
+        let ongoing =
+            |services: &ServiceEvents| Vec::from_iter(services.current_observations().map(|(_, one)| one.what));
+
+        let ordinary = ServiceEvents::from_snapshot(&at(false, true, 0), Vec::new());
+        assert_eq!(ongoing(&ordinary), ["calls from us-west went to us-east"]);
+
+        let mut services = ServiceEvents::from_snapshot(&at(true, true, 0), Vec::new());
+        assert_eq!(ongoing(&services), [""; 0]);
+        assert_eq!(services.update(&at(true, true, 0), &at(true, false, 0)), Observations::new());
+        assert_eq!(ongoing(&services), ["no cluster could take its calls"]);
+        let changes = services.update(&at(true, false, 0), &at(true, false, 1));
+        assert_eq!(
+            Vec::from_iter(changes.into_values().map(|one| one.what)),
+            ["calls went to us-west instead of us-east"]
+        );
+        assert_eq!(ongoing(&services), [""; 0]);
+    }
+
+    #[test]
     fn unready_new_export_causes_no_event_for_two_minutes() {
         let world = World::sample();
         let at = |seconds: u64| world.state.read(UnixMillis(1_000 * seconds));
-        let mut services = ServiceEvents::from_snapshot(&at(0));
+        let mut services = ServiceEvents::from_snapshot(&at(0), Vec::new());
         let mut unexported = at(0);
         unexported.registry = Arc::default();
         for (before, seconds, count) in [(unexported, 0, 0), (at(0), 119, 0), (at(119), 120, 1)] {
@@ -458,7 +611,7 @@ mod tests {
         let world = World::sample();
         let created = UnixMillis::from(std::time::SystemTime::now());
         for (age, count) in [(Duration::ZERO, 0), (NEW_EXPORT_GRACE, 1)] {
-            let services = ServiceEvents::from_snapshot(&world.state.read(created.saturating_add(age)));
+            let services = ServiceEvents::from_snapshot(&world.state.read(created.saturating_add(age)), Vec::new());
             assert_eq!(services.current_observations().count(), count, "after {age:?}");
         }
     }
@@ -480,7 +633,7 @@ mod tests {
         };
 
         let unreported = with_report(OrdMap::new());
-        let mut services = ServiceEvents::from_snapshot(&unreported);
+        let mut services = ServiceEvents::from_snapshot(&unreported, Vec::new());
         assert_eq!(services.current_observations().count(), 0);
 
         services.update(&unreported, &with_report(OrdMap::unit(name, Capacity::default())));

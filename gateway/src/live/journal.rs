@@ -1,10 +1,12 @@
 //! The bounded history of the last week's events. It reads no clock: callers pass the time.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_api::time::span;
-use isthmus_api::{Event, EventKey, EventKind, Severity};
+use isthmus_api::{Event, EventKey, EventKind, EventState, Severity};
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +18,11 @@ const FLAP_WINDOW: Duration = Duration::from_secs(3_600);
 /// The minimum gap between occurrences that resets an event's age. Shorter gaps do not, so that a crash-looping pod
 /// raises the alert.
 const AGE_RESET_GAP_MIN: Duration = Duration::from_secs(120);
-/// The maximum number of stored events, about 2 MB. At the limit, the namespace or cluster with the most events loses
-/// its oldest event.
+/// The maximum number of stored events: about 2 MB, or 6 MB if all have had many states. At the limit, the namespace or
+/// cluster with the most events loses its oldest event.
 const EVENTS_MAX: usize = 5_000;
+/// The maximum number of past states of one event, whose text lists them all.
+pub(crate) const STATES_PER_EVENT_MAX: usize = 6;
 /// The maximum numbers of ongoing states that are tracked, and of changes that one update records.
 const STATES_MAX: usize = 2_000;
 const CHANGES_MAX: usize = 200;
@@ -30,12 +34,54 @@ pub(crate) struct Observation {
     /// A sentence that describes the event, in the past tense.
     pub(crate) what: String,
     pub(crate) cause: Option<String>,
+    /// The percentage of calls that are affected, which ranks the states of one event. Version 0.4.0 stored none.
+    #[serde(default)]
+    pub(crate) affected_percent: u32,
 }
 
 impl Observation {
     pub(crate) fn new(severity: Severity, what: String) -> Self {
-        Self { severity, what, cause: None }
+        Self { severity, what, cause: None, affected_percent: 0 }
     }
+
+    fn is_same_state(&self, other: &Self) -> bool {
+        self.what == other.what && self.cause == other.cause
+    }
+
+    /// Whether the causes differ in their numbers at most, as "1 of 3 instances ready" and "2 of 3 instances ready" do.
+    fn has_similar_cause(&self, other: &Self) -> bool {
+        let words = |one: &Self| one.cause.as_ref().map(|cause| cause.replace(|c: char| c.is_ascii_digit(), ""));
+        words(self) == words(other)
+    }
+
+    /// Describes the state, with `when` between the sentence and its cause.
+    fn describe(&self, when: &str) -> String {
+        let cause = self.cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
+        format!("{}{when}{cause}", self.what)
+    }
+}
+
+/// A state of an event, and the total time in it, in milliseconds.
+type TimedState = (Observation, u64);
+
+fn describe_duration(millis: Option<u64>, ending: &str) -> String {
+    millis.filter(|millis| *millis > 0).map(|millis| format!(" for {}{ending}", span(millis))).unwrap_or_default()
+}
+
+/// Adds time in a state to `states`, and sorts them, the worst first.
+fn add_state(states: &mut Vec<TimedState>, seen: Observation, millis: u64) {
+    let known = states.iter().position(|(known, _)| known.is_same_state(&seen));
+    let earlier = known.map_or(0, |index| states.remove(index).1);
+    states.push((seen, earlier.saturating_add(millis)));
+    states.sort_by_key(|(seen, millis)| Reverse((seen.severity, seen.affected_percent, *millis)));
+}
+
+/// Drops the mildest state for which a worse one has a similar cause, or else the mildest of all.
+fn drop_least_telling(states: &mut Vec<TimedState>) {
+    let is_repetition =
+        |index: &usize| states[..*index].iter().any(|(one, _)| one.has_similar_cause(&states[*index].0));
+    let index = (0..states.len()).rfind(is_repetition).unwrap_or(states.len() - 1);
+    states.remove(index);
 }
 
 /// The event history. Its serialized form is also the on-disk format.
@@ -50,9 +96,13 @@ pub(crate) struct Journal {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct JournalEntry {
     key: EventKey,
-    /// The longest-lasting observation and its duration in milliseconds. It describes the event once the event has
-    /// ended.
-    typical: (Observation, u64),
+    /// The worst state up to `changed_at`, which describes the event once it has ended. Version 0.4.0 stored only the
+    /// longest one, under this name.
+    #[serde(rename = "typical")]
+    worst: TimedState,
+    /// The other states up to `changed_at`, the worst first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    milder: Vec<TimedState>,
     /// The observation since `changed_at`; `None` after the end.
     present: Option<Observation>,
     at: UnixMillis,
@@ -65,37 +115,73 @@ struct JournalEntry {
 }
 
 impl JournalEntry {
+    /// Returns the states up to `now`, the worst first. There is at least one.
+    fn states(&self, now: UnixMillis) -> Vec<TimedState> {
+        let mut states = vec![self.worst.clone()];
+        states.extend_from_slice(&self.milder);
+        // Version 0.4.0 stored the longest stretch of a state, and showed the event's duration.
+        if let [(_, millis)] = states.as_mut_slice() {
+            *millis = self.lasted_ms.unwrap_or(0);
+        }
+        if let Some(present) = &self.present {
+            add_state(&mut states, present.clone(), now.0.saturating_sub(self.changed_at.0));
+        }
+        states
+    }
+
     fn to_event(&self, now: UnixMillis) -> Event {
-        let Observation { severity, what, cause } = self.present.as_ref().unwrap_or(&self.typical.0).clone();
         let running = self.present.as_ref().map(|_| now.0.saturating_sub(self.changed_at.0));
         let duration_ms = self.lasted_ms.map(|lasted| lasted.saturating_add(running.unwrap_or(0)));
-        let ending = if running.is_some() {
-            " so far"
-        } else if self.count > 1 {
-            " in all"
+        let times = if self.count > 1 { format!(" {} times", self.count) } else { String::new() };
+        let leading = self.present.as_ref().unwrap_or(&self.worst.0);
+
+        let states = self.describe_states(now);
+        let text = if states.is_empty() {
+            let in_all = if self.count > 1 { " in all" } else { "" };
+            let ending = if running.is_some() { " so far" } else { in_all };
+            leading.describe(&(times + &describe_duration(duration_ms, ending)))
         } else {
-            ""
+            let texts: Vec<&str> = states.iter().map(|state| state.text.as_str()).collect();
+            let each = texts.join(if running.is_some() { "; earlier, " } else { "; also " });
+            if self.count > 1 { format!("{each};{times}{}", describe_duration(duration_ms, " in all")) } else { each }
         };
-        let parts = [
-            Some(what),
-            (self.count > 1).then(|| format!(" {} times", self.count)),
-            duration_ms.filter(|millis| *millis > 0).map(|millis| format!(" for {}{ending}", span(millis))),
-            cause.as_ref().map(|cause| format!(": {cause}")),
-        ];
-        let text = parts.into_iter().flatten().collect();
+
         let ended_at = running.is_none().then_some(self.changed_at);
         let Self { at, last_at, count, .. } = *self;
-        Event { at, key: self.key.clone(), severity, text, cause, count, duration_ms, last_at, ended_at }
+        let Observation { severity, cause, .. } = leading.clone();
+        Event { at, key: self.key.clone(), severity, text, cause, states, count, duration_ms, last_at, ended_at }
+    }
+
+    /// Describes the present state, and then the others from the worst. Empty if the event has had only one.
+    fn describe_states(&self, now: UnixMillis) -> Vec<EventState> {
+        let mut states = self.states(now);
+        if states.len() == 1 {
+            return Vec::new();
+        }
+        let is_present = |seen: &Observation| self.present.as_ref().is_some_and(|present| present.is_same_state(seen));
+        states.sort_by_key(|(seen, _)| !is_present(seen));
+
+        let described = states.into_iter().map(|(seen, millis)| {
+            let ending = if is_present(&seen) { " so far" } else { "" };
+            let text = seen.describe(&describe_duration(Some(millis), ending));
+            EventState { text, cause: seen.cause, duration_ms: Some(millis) }
+        });
+        described.collect()
     }
 
     fn set_observation(&mut self, seen: Option<Observation>, now: UnixMillis) {
-        if let Some(earlier) = std::mem::replace(&mut self.present, seen) {
+        if self.present.is_some() {
+            let mut states = self.states(now);
+            if states.len() > STATES_PER_EVENT_MAX {
+                drop_least_telling(&mut states);
+            }
+            self.worst = states.remove(0);
+            self.milder = states;
+
             let held = now.0.saturating_sub(self.changed_at.0);
             self.lasted_ms = self.lasted_ms.map(|lasted| lasted.saturating_add(held));
-            if held > self.typical.1 {
-                self.typical = (earlier, held);
-            }
         }
+        self.present = seen;
         self.changed_at = now;
     }
 }
@@ -105,6 +191,15 @@ impl Journal {
     pub(crate) fn list(&self, since: UnixMillis, now: UnixMillis) -> Vec<Event> {
         let meant = self.entries.iter().filter(|entry| entry.present.is_some() || entry.changed_at >= since);
         meant.map(|entry| entry.to_event(now)).collect()
+    }
+
+    /// Returns the services with an ongoing failover of all calls, each with the cluster that the calls have left. It
+    /// omits the records of version 0.4.0, which took the cluster of a database's replica for a failed one.
+    pub(crate) fn failed_clusters(&self) -> Vec<(ServiceName, ClusterName)> {
+        let is_whole = |seen: &Observation| seen.affected_percent == 100;
+        let keys = self.entries.iter().filter(|entry| entry.present.as_ref().is_some_and(is_whole)).map(|one| &one.key);
+        let failovers = keys.filter(|key| key.kind == EventKind::Failover);
+        failovers.filter_map(|key| key.service.clone().zip(key.cluster.clone())).collect()
     }
 
     /// Records all `states` that hold now, and the `changes` since the last call.
@@ -134,10 +229,10 @@ impl Journal {
             let earlier =
                 self.entries.iter().rposition(|entry| now.since(entry.changed_at) < FLAP_WINDOW && entry.key == key);
             let index = earlier.unwrap_or_else(|| {
-                let typical = (seen.clone(), 0);
                 self.entries.push(JournalEntry {
                     key,
-                    typical,
+                    worst: (seen.clone(), 0),
+                    milder: Vec::new(),
                     present: None,
                     at: now,
                     last_at: now,
@@ -212,7 +307,8 @@ mod tests {
         let key =
             EventKey { service: service.parse().ok(), kind: EventKind::Failover, cluster: None, detail: String::new() };
         let what = format!("{percent} % left");
-        (key, Observation { severity: Severity::Notice, what, cause: Some("a cause".to_owned()) })
+        let cause = Some("a cause".to_owned());
+        (key, Observation { severity: Severity::Notice, what, cause, affected_percent: percent })
     }
 
     fn texts(journal: &Journal, minute: u64) -> Vec<String> {
@@ -231,7 +327,6 @@ mod tests {
         };
         assert_eq!(at(0, Some(100)), (1, "100 % left: a cause".to_owned()));
         assert_eq!(at(9, Some(100)), (0, "100 % left for 9 min so far: a cause".to_owned()));
-        assert_eq!(at(10, Some(30)), (1, "30 % left for 10 min so far: a cause".to_owned()));
         assert_eq!(at(11, None), (1, "100 % left for 11 min: a cause".to_owned()));
         for minute in [20, 70] {
             at(minute, Some(100));
@@ -241,6 +336,64 @@ mod tests {
         assert!(at(71 + 7 * 1_440, Some(30)).1.contains("3 times"));
         assert_eq!(at(200 + 8 * 1_440, Some(30)).1, "30 % left for 8 d so far: a cause");
         assert_eq!(at(12 * 1_440, None).1, "30 % left for 8 d: a cause", "the gateway was down");
+    }
+
+    /// Records a failover with this percentage and cause, or its end, and returns the event's text.
+    fn record(journal: &mut Journal, second: u64, state: Option<(u32, &str)>) -> String {
+        let now = UnixMillis(second * 1_000);
+        let states = state.map(|(percent, cause)| {
+            let (key, seen) = failover("shop/reviews", percent);
+            (key, Observation { cause: Some(cause.to_owned()), ..seen })
+        });
+        journal.update(now, states.into_iter().collect(), BTreeMap::new());
+        journal.list(UnixMillis(0), now).remove(0).text
+    }
+
+    #[test]
+    fn short_outage_stays_in_the_history_beside_a_longer_partial_loss() {
+        let journal = &mut Journal::default();
+        record(journal, 0, Some((30, "1 of 2")));
+        record(journal, 25, None);
+        record(journal, 60, Some((100, "0 of 2")));
+        assert_eq!(
+            record(journal, 72, None),
+            "100 % left for 12 s: 0 of 2; also 30 % left for 25 s: 1 of 2; 2 times for 37 s in all"
+        );
+        assert_eq!(journal.list(UnixMillis(0), UnixMillis(72_000))[0].cause.as_deref(), Some("0 of 2"));
+
+        record(journal, 80, Some((30, "1 of 2")));
+        assert_eq!(
+            record(journal, 85, Some((30, "1 of 2"))),
+            "30 % left for 30 s so far: 1 of 2; earlier, 100 % left for 12 s: 0 of 2; 3 times for 42 s in all"
+        );
+    }
+
+    #[test]
+    fn many_states_displace_neither_the_worst_nor_another_cause() {
+        let journal = &mut Journal::default();
+        record(journal, 0, Some((1, "slow")));
+        record(journal, 1, Some((100, "0 of 50")));
+        for ready in 2..50 {
+            record(journal, 2 * u64::from(ready), Some((100 - ready, &format!("{ready} of 50"))));
+        }
+        let text = record(journal, 100, None);
+        assert!(text.starts_with("100 % left for 3 s: 0 of 50; ") && text.contains(" for 1 s: slow"), "{text}");
+        assert_eq!(text.matches(" left ").count(), STATES_PER_EVENT_MAX);
+    }
+
+    #[test]
+    fn history_of_version_0_4_0_opens_whole_and_keeps_its_fields() {
+        let saved = r#"{"entries": [{
+            "key": {"service": "shop/reviews", "kind": "failover", "cluster": null, "detail": ""},
+            "typical": [{"severity": "notice", "what": "30 % left", "cause": "1 of 2"}, 20000], "present": null,
+            "at": 0, "last_at": 0, "changed_at": 40000, "count": 2, "lasted_ms": 25000
+        }], "updated_at": 40000}"#;
+        let journal = &mut serde_json::from_str::<Journal>(saved).expect("it opens");
+        assert_eq!(record(journal, 50, None), "30 % left 2 times for 25 s in all: 1 of 2");
+
+        record(journal, 60, Some((100, "0 of 2")));
+        assert!(record(journal, 72, None).starts_with("100 % left for 12 s: 0 of 2; also 30 % left for 25 s: 1 of 2"));
+        assert_eq!(serde_json::to_value(&journal).expect("JSON")["entries"][0]["typical"][0]["cause"], "0 of 2");
     }
 
     #[test]
