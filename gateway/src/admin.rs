@@ -25,6 +25,7 @@ mod membership;
 mod orders;
 mod overloads;
 mod remote;
+mod route_notes;
 mod routes;
 mod server;
 mod takeover;

@@ -3,7 +3,9 @@
 
 mod caller;
 mod direct;
+mod ingress;
 mod name;
+mod relay;
 mod route;
 
 use std::collections::BTreeSet;
@@ -22,6 +24,7 @@ use isthmus_wire::observe::{Cause, DryRunResult};
 use crate::state::GatewaySnapshot;
 pub(crate) use caller::{ExplainedCaller, OutboundHop};
 pub(crate) use direct::simulate_direct_call;
+pub(crate) use ingress::{RoutedRequest, judge_ingress};
 pub(crate) use name::called_port;
 
 /// The status of a dry run that is refused because it has no JWT.
@@ -46,6 +49,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) dry_run_result: Option<DryRunResult>,
     /// The calls to the backend that the sidecar's brownout failover shifts to other clusters.
     pub(crate) moved_calls: Vec<MovedCalls>,
+    /// Sentences about other clusters' routes for the called service, which the call bypasses.
+    pub(crate) bypassed_routes: Vec<String>,
 }
 
 /// The result of one step.
@@ -90,13 +95,9 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
         };
         steps.push(Step { name: name.to_owned(), state, text });
     }
-    let clusters = facts
-        .dry_run_result
-        .iter()
-        .flat_map(|result| &result.serving_clusters)
-        .filter_map(|name| name.parse().ok())
-        .collect();
-    Explanation { works: remedy.is_none() && is_known, steps, remedy, clusters }
+    let clusters = facts.serving_clusters();
+    let relays = clusters.iter().filter_map(|cluster| facts.now.sole_relay_to(cluster)).cloned().collect();
+    Explanation { works: remedy.is_none() && is_known, steps, remedy, clusters, relays }
 }
 
 /// Returns the service and port that a dry run was routed to.
@@ -168,6 +169,9 @@ impl Facts<'_> {
     }
 
     fn check_gateway(&self) -> StepResult {
+        if let Some(finding) = self.check_relays() {
+            return finding;
+        }
         let own = self.own_cluster();
         let is_left = |cluster: &ClusterName| self.asked.without.as_ref() != Some(cluster);
         let remotes = || {

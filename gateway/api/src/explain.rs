@@ -5,7 +5,11 @@ use std::net::IpAddr;
 
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::rules::http::Scheme;
 use serde::{Deserialize, Serialize};
+
+/// The name of the first step in the explanation of an [`ExternalRequest`]. Version 0.4.0 ignores that request.
+pub const INGRESS_STEP: &str = "ingress";
 
 /// The call to explain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,13 +52,40 @@ pub enum EntryPoint {
     Sidecar(IpAddr),
     /// A gateway, for the client at this address.
     Gateway(Option<IpAddr>),
-    /// The ingress, after its route has chosen the service.
+    /// The ingress.
     Ingress {
         /// The Gateway objects of the route.
         gateways: String,
         /// The subset of the service.
         subset: Option<Label>,
+        /// The client's request. With it, the ingress's routes and policies decide where the call goes. Without it, the
+        /// call begins after a route has chosen the service.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        request: Option<ExternalRequest>,
     },
+}
+
+/// A request of a client from outside, as it arrives at an ingress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalRequest {
+    /// The scheme of the listener.
+    pub scheme: Scheme,
+    /// The called host, in lower case.
+    pub host: String,
+    /// The port of a Gateway's listener, or else the scheme's default port.
+    pub port: u16,
+    /// The path before any rewrite, without the query.
+    pub path: String,
+    /// The address of a client that made this request.
+    pub client: Option<IpAddr>,
+}
+
+impl ExplainRequest {
+    /// Returns the client's request, for a call that is followed through the ingress.
+    #[must_use]
+    pub fn external_request(&self) -> Option<&ExternalRequest> {
+        if let Some(EntryPoint::Ingress { request, .. }) = &self.entry { request.as_ref() } else { None }
+    }
 }
 
 /// Examples of the calls of the last hour.
@@ -66,12 +97,15 @@ pub struct CallExamples {
     pub workloads: BTreeMap<WorkloadName, BTreeSet<ClusterName>>,
     /// The clusters whose ingress leads to each service.
     pub ingresses: BTreeMap<ServiceName, BTreeSet<ClusterName>>,
+    /// The clusters that have an ingress, whatever its routes.
+    #[serde(default)]
+    pub ingress_clusters: BTreeSet<ClusterName>,
     /// Descriptions of the calls that are missing from `calls`, each with the reason.
     pub gaps: BTreeSet<String>,
 }
 
 /// The result of an [`ExplainRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// Whether the call works.
     pub works: bool,
@@ -83,12 +117,15 @@ pub struct Explanation {
     /// cluster.
     #[serde(default)]
     pub clusters: BTreeSet<ClusterName>,
+    /// The clusters that are the only relay to one of `clusters`.
+    #[serde(default)]
+    pub relays: BTreeSet<ClusterName>,
 }
 
 /// One step of the request path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Its name: `name`, `catalog`, `route`, `gateway`, `identity`, `policy` or `instance`.
+    /// Its name: [`INGRESS_STEP`], `name`, `catalog`, `route`, `gateway`, `identity`, `policy` or `instance`.
     pub name: String,
     /// Its result.
     pub state: StepState,

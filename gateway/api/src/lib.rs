@@ -91,7 +91,9 @@ mod traffic;
 pub use actor::{ACTOR_HEADER, ActorClaim, ClaimedUser};
 pub use ca_requests::{CaCertificates, CaIssued, CaRequest, CaRequests, Issuance};
 pub use events::{Event, EventKey, EventKind, EventState, Events};
-pub use explain::{CallExamples, EntryPoint, ExplainRequest, Explanation, Step, StepState};
+pub use explain::{
+    CallExamples, EntryPoint, ExplainRequest, Explanation, ExternalRequest, INGRESS_STEP, Step, StepState,
+};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
 pub use membership::{

@@ -68,6 +68,9 @@ pub struct Endpoints {
     /// The cluster-specific host names, each of which reaches only one cluster's instances.
     #[serde(default)]
     pub cluster_names: Vec<String>,
+    /// Sentences about the service's routes that calls between clusters bypass.
+    #[serde(default)]
+    pub route_notes: Vec<String>,
     /// The destinations grouped by proximity, nearest first.
     pub levels: Vec<Level>,
     /// The calls that brownout failover shifts to a better-performing cluster, overriding the shares in `levels`.

@@ -66,8 +66,12 @@ pub(super) fn table(status: &Status) -> String {
 
 /// Returns the output lines that say whether the exported services survive the loss of each cluster.
 fn cluster_loss_lines(losses: &[ClusterLoss], rules: &[ResidencyRule]) -> Vec<String> {
-    let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
-        let lost = only_there.iter().map(|service| {
+    let describe = |ClusterLoss { cluster, only_there, only_through, overloaded }: &ClusterLoss| {
+        let cut_off = only_through.iter().map(|service| match only_there.contains(service) {
+            true => format!("{service} is ready elsewhere only behind its relays"),
+            false => format!("{service} is reached only through its relays"),
+        });
+        let lost = only_there.iter().filter(|service| !only_through.contains(service)).map(|service| {
             let covers =
                 |rule: &&ResidencyRule| rule.namespaces.contains(&service.namespace) || rule.services.contains(service);
             match rules.iter().filter(covers).find(|rule| !rule.excluded.contains(cluster)) {
@@ -78,7 +82,8 @@ fn cluster_loss_lines(losses: &[ClusterLoss], rules: &[ResidencyRule]) -> Vec<St
         let loads = overloaded.iter().filter_map(|one| {
             Some(format!("{} would carry {:.1} times its load", one.service, one.overload_factor(100)?))
         });
-        let risks = truncate_list(lost.chain(loads), &format!("isthmus cluster evacuate {cluster} --dry-run"));
+        let risks =
+            truncate_list(lost.chain(cut_off).chain(loads), &format!("isthmus cluster evacuate {cluster} --dry-run"));
         (!risks.is_empty()).then(|| format!("exports: not the loss of {cluster}: {}", risks.join("; ")))
     };
     let mut lines = truncate_list(losses.iter().filter_map(describe), "isthmus status -o json");

@@ -5,13 +5,12 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, stream};
-use isthmus_api::{CallExamples, EntryPoint, ExplainRequest};
+use isthmus_api::{CallExamples, EntryPoint, ExplainRequest, ExternalRequest};
 use isthmus_config::kube::NAMESPACE;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::rules::http::{Parent, RouteRule};
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::listeners::OutboundPolicy;
-use isthmus_proxy::observe::examples::{TEXT_LEN_MAX, path_prefix};
+use isthmus_proxy::observe::examples::{ExampleCall, IngressArrival, TEXT_LEN_MAX, path_prefix};
 use isthmus_wire::observe::DryRun;
 use tokio::time::{Instant, timeout_at};
 
@@ -51,6 +50,7 @@ pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
         for service in theirs.ingresses.into_keys() {
             all.ingresses.entry(service).or_default().insert(cluster.clone());
         }
+        all.ingress_clusters.extend((!theirs.ingress_clusters.is_empty()).then(|| cluster.clone()));
         all.gaps.extend(theirs.gaps.into_iter().take(CALLS_MAX));
     }
     let why = match is_administrator {
@@ -97,10 +97,16 @@ pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
         running.extend(Some(from).filter(|from| from.service_account.as_str() != "default"));
     }
     if let Some(plane) = &state.plane {
-        for call in plane.dry_run(question, OutboundPolicy::default()).await.calls {
+        for ExampleCall { call, arrival } in plane.example_calls() {
+            let request = arrival.map(|arrival| {
+                let IngressArrival { scheme, host, port, path, client } = *arrival;
+                ExternalRequest { scheme, host, port, path, client }
+            });
             let client = call.client.parse().ok();
             let (entry, name) = match call.ingress.clone() {
-                Some(gateways) => (EntryPoint::Ingress { gateways, subset: call.subset.parse().ok() }, "ingress"),
+                Some(gateways) => {
+                    (EntryPoint::Ingress { gateways, subset: call.subset.parse().ok(), request }, "ingress")
+                }
                 None => (EntryPoint::Gateway(client), "gateway"),
             };
             let from = client
@@ -116,7 +122,9 @@ pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
         .values()
         .filter(|route| route.parents.iter().any(|parent| matches!(parent, Parent::Gateway { .. })));
     let backends = routes.flat_map(|route| route.all_rules()).flat_map(RouteRule::backends);
+    let has_ingress = state.config.ingress.is_some() || !view.ingress_ports.is_empty();
     CallExamples {
+        ingress_clusters: has_ingress.then(|| cluster.clone()).into_iter().collect(),
         ingresses: backends.map(|backend| (backend.service.clone(), [cluster.clone()].into())).collect(),
         workloads: running.into_iter().map(|name| (name, [cluster.clone()].into())).collect(),
         ..gathered.examples
@@ -165,11 +173,14 @@ impl ExampleCollector {
 /// Returns a deduplication key that is equal for the same call from any instance of a workload.
 fn dedup_key(ExplainRequest { from, to, port, local, method, path, entry, .. }: &ExplainRequest) -> String {
     let entry = match entry {
-        Some(EntryPoint::Sidecar(_)) | None => None,
-        Some(EntryPoint::Gateway(_)) => Some(&EntryPoint::Gateway(None)),
-        Some(ingress) => Some(ingress),
+        Some(EntryPoint::Sidecar(_)) | None => String::new(),
+        Some(EntryPoint::Gateway(_)) => "gateway".to_owned(),
+        Some(EntryPoint::Ingress { gateways, subset, request }) => {
+            let url = request.as_ref().map(|one| (one.scheme, &one.host, one.port, path_prefix(&one.path)));
+            format!("ingress {gateways} {subset:?} {url:?}")
+        }
     };
-    format!("{from} {entry:?} {to} {port:?} {local} {method} {}", path_prefix(path))
+    format!("{from} {entry} {to} {port:?} {local} {method} {}", path_prefix(path))
 }
 
 /// Returns the caller at `address`, named after its service because service names are the same in all clusters.

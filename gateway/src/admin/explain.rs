@@ -18,8 +18,9 @@ use tokio::time::timeout;
 
 use super::failure::{AdminError, read_json};
 use super::remote::PeerQuery;
+use super::route_notes::bypassed_routes;
 use super::traffic::{moved_calls, proxies};
-use crate::explain::{self, ExplainedCaller, Facts, OutboundHop};
+use crate::explain::{self, ExplainedCaller, Facts, OutboundHop, RoutedRequest};
 use crate::kube::look_up;
 use crate::state::AdminState;
 
@@ -62,8 +63,27 @@ pub(super) async fn explain_call(
     answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| AdminError::new(StatusCode::BAD_GATEWAY, message))
 }
 
-/// Explains the call of a workload in this cluster.
+/// Explains the call of a workload in this cluster, or a request to its ingress.
 pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) -> Explanation {
+    let Some(external) = asked.external_request() else { return explain_in_mesh(state, asked).await };
+    let judged = explain::judge_ingress(&state.read(SystemTime::now().into()), asked, external);
+    let RoutedRequest { step, calls } = match judged {
+        Ok(admitted) => admitted,
+        Err(explanation) => return explanation,
+    };
+
+    let mut explanation = Explanation::default();
+    for call in calls {
+        explanation = explain_in_mesh(state, &ExplainRequest { send: false, ..call }).await;
+        if !explanation.works {
+            break;
+        }
+    }
+    explanation.steps.insert(0, step);
+    explanation
+}
+
+async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest) -> Explanation {
     let pods = async {
         match state.pod.as_ref().filter(|_| asked.entry.is_none()) {
             Some(pod) => pod.pods_named(&asked.from).await,
@@ -91,7 +111,14 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
         }
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
-    let (dry_run_result, dns_error) = tokio::join!(dry_run_result, names);
+    let bypassed = async {
+        // Only `cluster test-failover` names the cluster. It tries thousands of calls, and shows only their failures.
+        match asked.local || asked.cluster.is_some() {
+            true => Vec::new(),
+            false => bypassed_routes(state, &now, &asked.to, asked.without.as_ref()).await,
+        }
+    };
+    let (dry_run_result, dns_error, bypassed) = tokio::join!(dry_run_result, names, bypassed);
     let dry_run_result = dry_run_result.map(|result| match asked.without.is_some() && !result.knows_failover {
         true => DryRunResult { cause: Cause::Unsupported.into(), ..result },
         false => result,
@@ -108,6 +135,7 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
         dns_error,
         dry_run_result,
         moved_calls: moved,
+        bypassed_routes: bypassed,
     })
 }
 
@@ -125,7 +153,7 @@ async fn probe_instance(result: DryRunResult) -> DryRunResult {
 
 fn build_dry_run(asked: &ExplainRequest, port: u16) -> DryRun {
     let (ingress, subset) = match &asked.entry {
-        Some(EntryPoint::Ingress { gateways, subset }) => (Some(gateways.clone()), subset.as_ref()),
+        Some(EntryPoint::Ingress { gateways, subset, .. }) => (Some(gateways.clone()), subset.as_ref()),
         _ => (None, None),
     };
     DryRun {

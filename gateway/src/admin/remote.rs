@@ -1,11 +1,12 @@
 //! The admin queries that other gateways may send. They are read-only, and never send a request to an application.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use isthmus_api::ExplainRequest;
 use isthmus_federation::caller;
+use isthmus_model::decision::membership::may_call;
 use isthmus_model::health::Reach;
-use isthmus_model::name::ClusterName;
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::node::NodeId;
 use isthmus_wire::observe::Document;
 use isthmus_wire::observe::diagnosis_server::Diagnosis;
@@ -13,12 +14,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
+use super::route_notes::RouteSummary;
 use super::{events, examples, explain};
 use crate::peers::PeerResponses;
 use crate::state::AdminState;
 
-/// The timeout for event queries. It is short because `isthmus status` waits for them.
-const EVENTS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The timeout for queries about events and routes. It is short because `status` and `service show` wait for them.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The timeout for queries that involve sidecars. The CLI waits 20 s.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -29,6 +31,7 @@ pub(super) enum PeerQuery {
     Events { within_ms: u64 },
     Calls,
     Explain(Box<ExplainRequest>),
+    Routes { service: ServiceName },
 }
 
 impl PeerQuery {
@@ -42,12 +45,14 @@ impl PeerQuery {
         let peers = state.peers.borrow().clone();
         let is_asked =
             |id, cluster: &_| is_asked(id, cluster) && peers.get(&id).is_none_or(|peer| peer.reach != Reach::Down);
-        let within = if matches!(self, Self::Events { .. }) { EVENTS_TIMEOUT } else { DRY_RUN_TIMEOUT };
+        let within =
+            if matches!(self, Self::Events { .. } | Self::Routes { .. }) { LOOKUP_TIMEOUT } else { DRY_RUN_TIMEOUT };
         others.diagnose(is_asked, self, within).await
     }
 }
 
-/// Serves diagnostic queries from the gateways of this cluster and of administrator clusters.
+/// Serves diagnostic queries from the gateways of this cluster and of administrator clusters. Any cluster that may
+/// call a service learns the names of its routes.
 pub(crate) struct DiagnosisService(pub(crate) AdminState);
 
 #[tonic::async_trait]
@@ -56,11 +61,18 @@ impl Diagnosis for DiagnosisService {
         let state = &self.0;
         let caller = caller::calling_gateway(&request)?;
         let is_administrator = state.registry.borrow().is_administrator(caller.cluster());
-        if !is_administrator && *caller.cluster() != state.config.cluster {
+        let question = serde_json::from_slice(&request.get_ref().json);
+        let question = question.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let view = state.snapshots.borrow().clone();
+        let is_for_callers =
+            matches!(&question, PeerQuery::Routes { service } if may_call(&view, caller.id(), service).is_ok());
+        if !is_administrator && !is_for_callers && *caller.cluster() != state.config.cluster {
             return Err(Status::permission_denied("only administrators may ask another cluster for a diagnosis"));
         }
-        let question = serde_json::from_slice(&request.get_ref().json);
-        let json = match question.map_err(|error| Status::invalid_argument(error.to_string()))? {
+        let json = match question {
+            PeerQuery::Routes { service } => {
+                serde_json::to_vec(&RouteSummary::of(&state.read(SystemTime::now().into()), &service))
+            }
             PeerQuery::Events { within_ms } => serde_json::to_vec(&events::of_gateway(state, within_ms)),
             PeerQuery::Calls => serde_json::to_vec(&examples::of_gateway(state).await),
             PeerQuery::Explain(asked) => {

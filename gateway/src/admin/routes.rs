@@ -138,7 +138,12 @@ async fn endpoints(
         found.moved = moved.entries;
         found.silent_gateways = moved.silent;
     }
-    found.overloads = super::overloads::overloads(&state, &now.registry, [&found.service]).await;
+    let (overloads, route_notes) = tokio::join!(
+        super::overloads::overloads(&state, &now.registry, [&found.service]),
+        super::route_notes::route_notes(&state, &now, &found.service),
+    );
+    found.overloads = overloads;
+    found.route_notes = route_notes;
     Ok(Json(found))
 }
 

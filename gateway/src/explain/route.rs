@@ -69,7 +69,8 @@ impl Facts<'_> {
             let confinement = self.confinement().filter(|own| !self.asked.local && of_service != Some(*own));
             let confinement = confinement.map(|confinement| format!("; {confinement}"));
             let moved = self.moved_calls.iter().map(|moved| format!("; moved: {moved}"));
-            let shares: String = rule.into_iter().chain(confinement).chain(moved).collect();
+            let bypassed = self.bypassed_routes.iter().map(|note| format!("; {note}"));
+            let shares: String = rule.into_iter().chain(confinement).chain(moved).chain(bypassed).collect();
             match &route {
                 Some(route) => format!("{route} leads to {backend}{shares}"),
                 None if backend.starts_with(&format!("{to}:")) => format!("to the service itself{shares}"),
@@ -95,7 +96,7 @@ impl Facts<'_> {
     }
 
     /// Returns the rule of a route that matches the call.
-    fn applied_rule(&self) -> Option<RouteRule> {
+    pub(super) fn applied_rule(&self) -> Option<RouteRule> {
         let service = self.called()?;
         let (port, protocol) = called_port(self.now, self.asked)?;
         let to = &self.asked.to;

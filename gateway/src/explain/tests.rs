@@ -62,8 +62,16 @@ fn failure_at(
     let proxies: Vec<Proxy> = caller.into_iter().collect();
     let caller =
         &ExplainedCaller { first_hop: OutboundHop::Sidecar, sidecars: proxies.iter().collect(), instances: Vec::new() };
-    let facts =
-        Facts { now, asked, caller, proxies: &proxies, dns_error: None, dry_run_result, moved_calls: Vec::new() };
+    let facts = Facts {
+        now,
+        asked,
+        caller,
+        proxies: &proxies,
+        dns_error: None,
+        dry_run_result,
+        moved_calls: Vec::new(),
+        bypassed_routes: Vec::new(),
+    };
     let Explanation { works, steps, remedy, .. } = explain(&facts);
     assert_eq!(steps.len(), 7);
     let bad = steps.into_iter().find(|step| step.state == StepState::Bad);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use http::HeaderValue;
+use isthmus_model::rules::http::Scheme;
 use isthmus_model::view::{Extent, Service};
 use isthmus_wire::observe::DryRun;
 use parking_lot::Mutex;
@@ -45,6 +46,32 @@ pub(crate) struct ClientCall<'a> {
     pub(crate) ingress: Option<&'a HeaderValue>,
     pub(crate) method: &'a str,
     pub(crate) path: &'a str,
+    /// The request as it arrived, for a call of the ingress.
+    pub(crate) arrival: Option<IngressArrival<&'a str>>,
+}
+
+/// An external request before a route of the ingress has changed it.
+#[derive(Clone, Copy)]
+pub struct IngressArrival<Text> {
+    /// The scheme of the listener.
+    pub scheme: Scheme,
+    /// The called host, in lower case.
+    pub host: Text,
+    /// The port of a Gateway's listener, or else the scheme's default port.
+    pub port: u16,
+    /// The path, without the query.
+    pub path: Text,
+    /// The address of the client, also behind trusted proxies.
+    pub client: Option<IpAddr>,
+}
+
+/// An example of a call.
+#[derive(Clone)]
+pub struct ExampleCall {
+    /// The call within the mesh.
+    pub call: DryRun,
+    /// The external request behind it, for a call of the ingress.
+    pub arrival: Option<Box<IngressArrival<String>>>,
 }
 
 /// The examples of one data plane.
@@ -88,7 +115,7 @@ impl ExampleTable {
 struct Example {
     hash: u64,
     at: Instant,
-    call: DryRun,
+    call: ExampleCall,
 }
 
 impl Default for Examples {
@@ -100,7 +127,7 @@ impl Default for Examples {
 impl Examples {
     /// Records a call as an example, unless it addresses a specific instance or cluster: such calls never fail over.
     pub(crate) fn record(&self, call: ClientCall<'_>, now: Instant) {
-        let ClientCall { service, port, extent, client, ingress, method, path } = call;
+        let ClientCall { service, port, extent, client, ingress, method, path, arrival } = call;
         if matches!(extent, Extent::Instance(_) | Extent::Exporter(_)) || method.len() + path.len() > TEXT_LEN_MAX {
             return;
         }
@@ -109,6 +136,10 @@ impl Examples {
         (&service.name, &service.subset, port, is_local, client, ingress).hash(&mut hasher);
         let destination = hasher.clone();
         (method, path_prefix(path)).hash(&mut hasher);
+        let arrival = arrival.filter(|one| one.host.len().max(one.path.len()) <= TEXT_LEN_MAX);
+        if let Some(IngressArrival { scheme, host, port, path, .. }) = arrival {
+            (scheme, host, port, path_prefix(path)).hash(&mut hasher);
+        }
         let hash = hasher.finish();
         let mark = ((hash >> 32) + now.saturating_duration_since(self.began).as_secs() / RENEWAL_INTERVAL_SECS) as u32;
         let cached = &self.recorded[hash as usize % CACHE_SLOTS];
@@ -130,7 +161,10 @@ impl Examples {
             path: path.to_owned(),
             ..DryRun::default()
         };
-        examples.push(Example { hash, at: now, call });
+        let arrival = arrival.map(|IngressArrival { scheme, host, port, path, client }| {
+            Box::new(IngressArrival { scheme, host: host.to_owned(), port, path: path.to_owned(), client })
+        });
+        examples.push(Example { hash, at: now, call: ExampleCall { call, arrival } });
     }
 
     pub(crate) fn remove_expired(&self, now: Instant) {
@@ -142,7 +176,7 @@ impl Examples {
         table.examples.shrink_to_fit();
     }
 
-    pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
+    pub(crate) fn list(&self, now: Instant) -> Vec<ExampleCall> {
         let table = self.table.lock();
         // Go round-robin over the destinations, so that a truncated list includes each of them.
         let all = (0..EXAMPLES_PER_DESTINATION_MAX)
@@ -188,11 +222,12 @@ mod tests {
             ingress: None,
             method: "GET",
             path: "/",
+            arrival: None,
         };
         for path in ["/books/1", "/books/2", "/books/7f3a9c", "/api/v1/books/a", "/api/v1/books/b", "/api/v1/admin"] {
             examples.record(ClientCall { path, ..call }, now);
         }
-        let paths = |at| Vec::from_iter(examples.list(at).into_iter().map(|call| call.path));
+        let paths = |at| Vec::from_iter(examples.list(at).into_iter().map(|example| example.call.path));
         assert_eq!(paths(now), ["/api/v1/admin", "/api/v1/books/a", "/books/1"]);
         examples.record(ClientCall { path: "/books/3", ..call }, now + EXAMPLE_TTL / 2);
         assert_eq!(paths(now + EXAMPLE_TTL), ["/books/3"]);

@@ -35,6 +35,7 @@ use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
 use crate::http::replay::Replay;
 use crate::http::{Body, RequestBody, reply};
+use crate::observe::examples::ExampleCall;
 use crate::observe::flow::DENIED;
 use crate::upstream::application::CONNECT_WITHIN;
 
@@ -118,12 +119,19 @@ impl DataPlane {
         view.services.values().take(LISTED_SERVICES_MAX).map(known).collect()
     }
 
+    /// Lists examples of the calls of the last hour.
+    #[must_use]
+    pub fn example_calls(&self) -> Vec<ExampleCall> {
+        self.observer().examples.list(Instant::now())
+    }
+
     /// Performs a dry run, or lists the example calls or known services if `dry_run` asks for them.
     pub async fn dry_run(&self, dry_run: &DryRun, policy: OutboundPolicy) -> DryRunResult {
         let mut dry_run_result =
             DryRunResult { number: dry_run.number, knows_failover: true, ..DryRunResult::default() };
         if dry_run.wants_calls {
-            return DryRunResult { calls: self.observer().examples.list(Instant::now()), ..dry_run_result };
+            let calls = self.example_calls().into_iter().map(|example| example.call).collect();
+            return DryRunResult { calls, ..dry_run_result };
         }
         if dry_run.wants_view {
             return DryRunResult { known: self.known_services(), ..dry_run_result };

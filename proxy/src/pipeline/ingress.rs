@@ -112,6 +112,7 @@ pub(super) async fn serve_ingress(
         let called = OriginalUrl { scheme, host: &|| called.host.clone(), port };
         evaluate_match(connection, found, &exchange.request, &head, &called)?
     };
+    exchange.external_host = Some(called.host.into_boxed_str());
     // The client's HTTP version says nothing about the application's.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };

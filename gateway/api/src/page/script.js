@@ -261,8 +261,9 @@ async function failovers(parameters) {
   return ["Failovers", h("h1", null, "Failovers"),
     h("h2", null, "If a cluster is lost"), h("p", null, `The registry survives ${status.survives}.`),
     table("Services after the loss of a cluster", [
-      ["Cluster", (loss) => [sign(loss.only_there.length > 0 ? "bad" : loss.overloaded.length > 0 ? "notice" : "good"), " ", loss.cluster]],
+      ["Cluster", (loss) => [sign(loss.only_there.length + (loss.only_through ?? []).length > 0 ? "bad" : loss.overloaded.length > 0 ? "notice" : "good"), " ", loss.cluster]],
       ["Exports that are ready only there", (loss) => names(loss.only_there, serviceLink)],
+      ["Exports behind its relays", (loss) => names(loss.only_through ?? [], serviceLink)],
       ["Exports that would carry more than twice their load", (loss) => names(loss.overloaded, load)],
     ], status.losses, "No exported service has a ready instance."),
     h("h2", null, "Timeline"), h("p", null, "Show the last ", RANGES.map(range), " ", copy(`isthmus event list --since ${hours}h`)),

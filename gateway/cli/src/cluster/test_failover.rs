@@ -1,12 +1,15 @@
 //! `isthmus cluster test-failover`: repeats recent calls as dry runs, as if a cluster were lost.
 //!
-//! Losing a cluster moves two kinds of calls. Calls that the cluster serves go to other clusters. Calls that originate
-//! there must be made by instances of the same workloads in other clusters.
+//! Losing a cluster moves three kinds of calls. Calls that the cluster serves go to other clusters. Calls that it relays
+//! need another path. Calls that originate there must be made by the same workloads in other clusters, or enter at
+//! their ingress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
-use isthmus_api::{CONTEXT_OF, CallExamples, EntryPoint, ExplainRequest, Explanation, Status, Step, StepState};
+use isthmus_api::{
+    CONTEXT_OF, CallExamples, EntryPoint, ExplainRequest, Explanation, INGRESS_STEP, Status, Step, StepState,
+};
 use isthmus_model::name::ClusterName;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -28,6 +31,9 @@ Examples:
 const CONCURRENT_CALLERS_MAX: usize = 8;
 /// The maximum number of other clusters from which a workload's call is tested.
 const OTHER_CLUSTERS_MAX: usize = 3;
+
+/// The reason why the routes and policies of an ingress were not tried.
+const EARLIER_INGRESS: &str = "a gateway before version 0.5.0 cannot try the routes and policies of an ingress";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -96,7 +102,8 @@ async fn test_workload_calls(
 ) -> Result<FailoverReport, CliError> {
     let mut report = FailoverReport::default();
     let mut planned = BTreeMap::new();
-    for &call in calls {
+    for &example in calls {
+        let call = &behind_ingress(example);
         let Some(today) = explain_call(asker, call, &mut report).await? else { continue };
         // Skip a call whose dry run is refused even with all clusters up: it lacks a token or header, or is denied on
         // purpose.
@@ -123,14 +130,24 @@ async fn test_workload_calls(
         let is_unserved = !call.local && today.clusters.is_empty() && !today.works;
         let serving =
             today.clusters.into_iter().chain(args.cluster.clone().or(call.cluster.clone()).filter(|_| is_unserved));
-        let moved = serving.map(|lost| ExplainRequest { without: Some(lost), ..call.clone() });
-        let wanted = moved
-            .chain(calls_from_other_clusters(call, examples))
-            .filter(|trial| args.cluster.is_none() || trial.without == args.cluster);
-        planned.extend(wanted.map(|trial| ((trial.without.clone(), describe_call(&trial)), trial)));
+        let needed = serving.chain(today.relays).filter(|lost| args.cluster.as_ref().is_none_or(|only| only == lost));
+        let mut trials: Vec<_> = needed.map(|lost| ExplainRequest { without: Some(lost), ..call.clone() }).collect();
+        if args.cluster.is_none() || args.cluster == call.cluster {
+            trials.extend(match example.entry {
+                Some(EntryPoint::Ingress { .. }) => {
+                    calls_at_other_ingresses(asker, example, examples, &mut report).await?
+                }
+                _ => copies_in(examples.workloads.get(&call.from), &ExplainRequest { entry: None, ..call.clone() }),
+            });
+        }
+        planned.extend(trials.into_iter().map(|trial| ((trial.without.clone(), describe_call(&trial)), trial)));
     }
     for call in planned.into_values() {
         let Some(explanation) = explain_call(asker, &call, &mut report).await? else { continue };
+        if call.external_request().is_some() && explanation.works && ingress_step(&explanation).is_none() {
+            report.not_tried.insert(format!("{}: {EARLIER_INGRESS}", describe_call(&call)));
+            continue;
+        }
         match explanation.steps.iter().find(|step| step.state == StepState::Untried && explanation.remedy.is_none()) {
             Some(step) => drop(report.not_tried.insert(format!("{}: {}", describe_call(&call), step.text))),
             None => report.trials.push(Trial { call, explanation }),
@@ -139,21 +156,59 @@ async fn test_workload_calls(
     Ok(report)
 }
 
-/// Returns copies of `call` that originate in other clusters with the same workload, or with an ingress for the same
-/// service.
-fn calls_from_other_clusters(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainRequest> {
-    let (clusters, entry) = match call.entry.clone() {
-        // The other cluster's route chooses its own subsets.
-        Some(EntryPoint::Ingress { gateways, .. }) => {
-            (examples.ingresses.get(&call.to), Some(EntryPoint::Ingress { gateways, subset: None }))
-        }
-        _ => (examples.workloads.get(&call.from), None),
+/// Returns the part of a call that follows the route of its ingress, if it has passed one.
+fn behind_ingress(call: &ExplainRequest) -> ExplainRequest {
+    let mut call = call.clone();
+    if let Some(EntryPoint::Ingress { request, .. }) = &mut call.entry {
+        *request = None;
+    }
+    call
+}
+
+fn ingress_step(explanation: &Explanation) -> Option<&Step> {
+    explanation.steps.iter().find(|step| step.name == INGRESS_STEP)
+}
+
+/// Returns copies of an external request that enter at other clusters. Records in `report` what they cannot show.
+async fn calls_at_other_ingresses(
+    asker: &Asker,
+    example: &ExplainRequest,
+    examples: &CallExamples,
+    report: &mut FailoverReport,
+) -> Result<Vec<ExplainRequest>, CliError> {
+    // The other cluster's route chooses its own subsets.
+    let mut call = example.clone();
+    if let Some(EntryPoint::Ingress { subset, .. }) = &mut call.entry {
+        *subset = None;
+    }
+    let routed = copies_in(examples.ingresses.get(&call.to), &call);
+
+    // A request that its own ingress refuses as a dry run had a token or a header, and proves nothing about another one.
+    let Some(today) = explain_call(asker, example, report).await? else { return Ok(Vec::new()) };
+    let obstacle = match ingress_step(&today) {
+        Some(step) if step.state == StepState::Good => None,
+        Some(step) => Some(format!("its dry run fails without any loss: {}", step.text)),
+        None => Some(EARLIER_INGRESS.to_owned()),
     };
+    if let Some(obstacle) = obstacle {
+        report.not_tried.insert(format!("{} at another ingress: {obstacle}", describe_call(example)));
+        return Ok(routed.iter().map(behind_ingress).collect());
+    }
+
+    // An ingress without a route to the service may be meant for other hosts. It counts only if no other is left.
+    let copies = if routed.is_empty() { copies_in(Some(&examples.ingress_clusters), &call) } else { routed };
+    if copies.is_empty() {
+        report.not_tried.insert(format!("{}: no other cluster is known to have an ingress", describe_call(example)));
+    }
+    Ok(copies)
+}
+
+/// Returns copies of `call` that originate in the other `clusters`, as if its own were lost.
+fn copies_in(clusters: Option<&BTreeSet<ClusterName>>, call: &ExplainRequest) -> Vec<ExplainRequest> {
     let others = clusters.into_iter().flatten().filter(|other| call.cluster.as_ref() != Some(other));
     let there = |other: &ClusterName| ExplainRequest {
         without: call.cluster.clone(),
         cluster: Some(other.clone()),
-        entry: entry.clone(),
         ..call.clone()
     };
     others.take(OTHER_CLUSTERS_MAX).map(there).collect()
@@ -179,9 +234,8 @@ fn failed_step(explanation: &Explanation) -> Option<&Step> {
     explanation.steps.iter().find(|step| step.state == StepState::Bad)
 }
 
-fn describe_call(
-    ExplainRequest { from, to, port, method, path, local, cluster, entry, .. }: &ExplainRequest,
-) -> String {
+fn describe_call(call: &ExplainRequest) -> String {
+    let ExplainRequest { from, to, port, method, path, local, cluster, entry, .. } = call;
     let cluster = cluster.as_ref().map_or("", ClusterName::as_str);
     let port = port.unwrap_or_default();
     let name = match entry {
@@ -189,7 +243,11 @@ fn describe_call(
         _ if *local => ", local name",
         _ => "",
     };
-    format!("{from} in {cluster} → {to}:{port} ({method} {path}{name})")
+    let target = match call.external_request() {
+        Some(request) => &format!("{}://{}{}", request.scheme.text(), request.host, request.path),
+        None => path,
+    };
+    format!("{from} in {cluster} → {to}:{port} ({method} {target}{name})")
 }
 
 /// Lists the calls that would fail, by lost cluster. `own` is the cluster that the command asks.

@@ -6,7 +6,7 @@ use isthmus_model::name::locality::Proximity;
 
 use crate::CliError;
 use crate::namespace::Namespace;
-use crate::table::Table;
+use crate::table::{Table, printable};
 use crate::top::without;
 
 pub(super) const EXAMPLES: &str = "\
@@ -49,7 +49,8 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
     let moved = endpoints.moved.iter().map(|moved| format!("moved: {moved}\n"));
     let overloads = endpoints.overloads.iter().map(|overload| format!("overloaded: {overload}\n"));
     let names = endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"));
-    let notes: String = rule.chain(moved).chain(overloads).chain(names).collect();
+    let routes = endpoints.route_notes.iter().map(|note| format!("route: {}\n", printable(note)));
+    let notes: String = rule.chain(routes).chain(moved).chain(overloads).chain(names).collect();
     format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}{}", without(&endpoints.silent_gateways))
 }
 

@@ -1,12 +1,16 @@
 //! Describes for operators the paths to other gateways, and why a gateway has no path.
 
+mod relays;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::Problem;
+use isthmus_model::decision::paths::GatewayPath;
 use isthmus_model::health::{PeerHealth, Reach};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::NodeId;
 
+pub(super) use self::relays::RelayDependencies;
 use super::GatewaySnapshot;
 
 /// The most addresses or relays that one problem lists.
@@ -46,6 +50,18 @@ impl GatewaySnapshot {
     pub(super) fn is_undialed(&self, cluster: &ClusterName) -> bool {
         let mut gateways = self.paths.peers.values().filter(|peer| peer.contact.cluster == *cluster).peekable();
         gateways.peek().is_some() && gateways.all(|peer| !peer.is_dialed)
+    }
+
+    /// Returns the third cluster whose relays are this gateway's only way to `cluster`, if there is one.
+    pub(crate) fn sole_relay_to(&self, cluster: &ClusterName) -> Option<&ClusterName> {
+        let gateways = self.snapshot.clusters.get(cluster)?.gateways.keys();
+        let live = gateways.filter(|id| self.reach_of(**id) != Reach::Down).filter_map(|id| self.paths.peers.get(id));
+        let mut relays = live
+            .flat_map(|peer| peer.paths.preferred.iter().chain(&peer.paths.standby))
+            .map(|path| if let GatewayPath::Relay(relay, _) = path { self.cluster_of(*relay) } else { None });
+        let first = relays.next()??;
+        let is_third = first != cluster && *first != self.config.cluster;
+        (is_third && relays.all(|relay| relay == Some(first))).then_some(first)
     }
 
     fn cluster_of(&self, id: NodeId) -> Option<&ClusterName> {

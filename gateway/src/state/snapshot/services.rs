@@ -91,6 +91,7 @@ impl GatewaySnapshot {
             rule: port.map(|port| deciding_rule(service, port, &self.config.cluster)),
             cluster_names: service.named_clusters.iter().map(|named| name.host_in(&named.cluster)).collect(),
             levels: port.map(|port| self.levels(service, port)).unwrap_or_default(),
+            route_notes: Vec::new(),
             moved: Vec::new(),
             overloads: Vec::new(),
             silent_gateways: Vec::new(),

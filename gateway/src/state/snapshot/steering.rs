@@ -12,6 +12,7 @@ use isthmus_model::rules::traffic::LocalityShare;
 use isthmus_sources::{ObjectKey, ObjectKind};
 
 use super::GatewaySnapshot;
+use super::paths::RelayDependencies;
 
 impl GatewaySnapshot {
     /// For each export of `cluster`, compares its ready instances with the instances elsewhere that could take over the
@@ -38,24 +39,48 @@ impl GatewaySnapshot {
         self.snapshot.is_member(cluster).then_some(plan)
     }
 
-    /// Returns, for each cluster with ready instances, the exports that its loss would leave unavailable or overloaded.
+    /// Returns, for each cluster with ready instances or indispensable relays, the exports that its loss would leave
+    /// unavailable or overloaded.
     pub(crate) fn cluster_loss_impacts(&self) -> Vec<api::ClusterLoss> {
         let members = self.registry.clusters();
+        let relays = RelayDependencies::of(self);
         let loss = |cluster: &&ClusterName| {
+            let only_through = self.exports_behind_relays(cluster, &relays);
             // Include evacuated clusters, because they take calls again when no other cluster is left.
-            let mut services = self.export_capacity_without(cluster, &members, |_| true);
+            let is_reached = |other: &ClusterName| !relays.is_cut_off(cluster, &self.config.cluster, other);
+            let mut services = self.export_capacity_without(cluster, &members, is_reached);
             services.retain(|one| one.ready > 0);
-            (!services.is_empty()).then(|| api::ClusterLoss {
+            let is_lost =
+                |one: &&api::EvacuatedService| one.ready_elsewhere == 0 || only_through.contains(&one.service);
+            let only_there = services.iter().filter(is_lost).map(|one| one.service.clone()).collect();
+            (!services.is_empty() || !only_through.is_empty()).then(|| api::ClusterLoss {
                 cluster: (*cluster).clone(),
-                only_there: services
-                    .iter()
-                    .filter(|one| one.ready_elsewhere == 0)
-                    .map(|one| one.service.clone())
-                    .collect(),
+                only_there,
+                only_through: only_through.into_iter().collect(),
                 overloaded: services.into_iter().filter(|one| one.overload_factor(100).is_some()).collect(),
             })
         };
         members.iter().filter_map(loss).collect()
+    }
+
+    /// Returns the services that are ready outside `lost`, but only where some caller needs that cluster's relays.
+    fn exports_behind_relays(&self, lost: &ClusterName, relays: &RelayDependencies<'_>) -> BTreeSet<ServiceName> {
+        let mut exported = BTreeSet::new();
+        for cluster in relays.clusters_behind(lost) {
+            exported.extend(self.registry.exports_of(cluster).keys().cloned());
+        }
+
+        let callers = relays.known_callers(lost);
+        exported.retain(|name| {
+            callers.iter().any(|caller| {
+                let Some(offers) = self.registry.service_exports_visible_to(caller, name) else { return false };
+                let others = offers.iter().map(|(cluster, _)| cluster).filter(|cluster| *cluster != lost);
+                let allowed = others.filter(|other| self.residency_allows_move(name, lost, other));
+                let mut ready = allowed.filter(|other| self.count_ready_instances(other, name) > 0).peekable();
+                ready.peek().is_some() && ready.all(|other| relays.is_cut_off(lost, caller, other))
+            })
+        });
+        exported
     }
 
     fn export_capacity_without(

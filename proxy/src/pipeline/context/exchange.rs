@@ -49,6 +49,8 @@ pub(crate) struct Exchange {
     pub(crate) client_address: Option<IpAddr>,
     /// Set if the request came through the ingress of this gateway or of the calling gateway ([`PeerFields::ingress`]).
     pub(crate) ingress: Option<HeaderValue>,
+    /// The host that a client from outside has called, before any rewrite.
+    pub(crate) external_host: Option<Box<str>>,
     /// The original client's certificate, as claimed by the caller.
     pub(crate) certificate: Option<Box<HeaderValue>>,
     /// The request's trace, if it is sampled.
@@ -78,6 +80,7 @@ impl Exchange {
             token: None,
             client_address: None,
             ingress: None,
+            external_host: None,
             certificate: None,
             trace: None,
             original_target: None,

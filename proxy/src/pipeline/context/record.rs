@@ -13,10 +13,10 @@ use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
 use tokio::time::Instant;
 
-use super::{Connection, ConnectionScope, DRY_RUN_HOST, Exchange, ServiceDestination, is_grpc};
+use super::{Connection, ConnectionScope, DRY_RUN_HOST, Exchange, IngressSecurity, ServiceDestination, is_grpc};
 use crate::http::upgrade::is_connect;
 use crate::http::{Body, RequestBody};
-use crate::observe::examples::ClientCall;
+use crate::observe::examples::{ClientCall, IngressArrival};
 use crate::observe::flow::{ConnectionEnds, DENIED, Length, NONE};
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 use crate::observe::trace::SpanId;
@@ -105,8 +105,18 @@ impl Connection {
             exchange.map_or(("GET", "/"), |one| (one.request.method().as_str(), one.request.uri().path()));
         let ingress = exchange.and_then(|exchange| exchange.ingress.as_ref());
         let client = self.peer.unauthenticated_address().filter(|_| ingress.is_none());
-        let call = ClientCall { service, port: port.port, extent: *extent, client, ingress, method, path };
+        let arrival = exchange.and_then(|exchange| self.ingress_arrival(exchange));
+        let call = ClientCall { service, port: port.port, extent: *extent, client, ingress, method, path, arrival };
         self.plane.observer().examples.record(call, now);
+    }
+
+    fn ingress_arrival<'a>(&self, exchange: &'a Exchange) -> Option<IngressArrival<&'a str>> {
+        let host = exchange.external_host.as_deref()?;
+        let scheme = self.listener.scheme();
+        let is_of_gateway_object = matches!(self.listener.role.security(), Some(IngressSecurity::Gateway { .. }));
+        let port = if is_of_gateway_object { self.listener.port() } else { scheme.default_port() };
+        let path = exchange.original_target.as_deref().unwrap_or(exchange.request.uri()).path();
+        Some(IngressArrival { scheme, host, port, path, client: self.forwarded_client(exchange) })
     }
 
     /// Returns the source and destination for the metrics and logs of an opaque TCP connection.
