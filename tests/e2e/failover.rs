@@ -26,8 +26,10 @@ async fn calls_fail_over_when_the_local_instance_dies_and_return_with_it() {
     load.reaches("us-east").await;
 
     // The application dies; its sidecar has to report that.
+    let forecast = east.forecast("us-east", "reviews").await;
     reviews.app.kill9().await.expect("it ran");
     load.leaves("us-east", SAMPLE_SIZE).await;
+    forecast.assert_came_true(&east.wait_for_true_shares(client.outbound(), "reviews").await);
     reviews.revive_app(&east).await;
     load.reaches("us-east").await;
     east.sees("reviews", "us-east", 1).await;
@@ -66,10 +68,12 @@ async fn calls_fail_over_from_a_frozen_remote_gateway_or_a_killed_region() {
     settled(&east, 3).await;
     let load = Load::start(client.outbound(), "details", RATE);
     load.reaches("us-west").await;
+    let forecast = east.forecast("us-west", "details").await;
     let (_, app) = tokio::join!(west.crash(), in_west.app.kill9());
     app.expect("it ran");
     in_west.crash_sidecar().await;
     load.leaves("us-west", SAMPLE_SIZE).await;
+    forecast.assert_came_true(&east.wait_for_true_shares(client.outbound(), "details").await);
     in_west.revive_app(&west).await;
     west.start(None);
     west.ready().await;

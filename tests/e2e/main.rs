@@ -52,6 +52,7 @@ mod redirect;
 mod refusals;
 mod registry;
 mod replicas;
+mod reports;
 mod revocation;
 mod root;
 mod rotation;

@@ -1,8 +1,10 @@
 //! Tests traffic steering by operators: shares, standby sites, evacuations, and per-cluster host names.
 
 mod brownout;
+mod canary;
 mod events;
 mod external;
+mod history;
 mod overload;
 mod promotion;
 mod rehearsal;

@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_for, wait_until};
 use isthmus_tests::wan::{Conditions, RoutedWan};
 
 use super::hubs::{guest, wait_until_up, with_priority, write_through};
-use super::{FROM_ROUTER, found, network};
+use super::{FROM_ROUTER, found, join, network, wait_for_path};
 use crate::federation::{Cluster, port};
-use crate::workload::{Client, call};
+use crate::reports::CallCount;
+use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call};
 
 /// Sends a write through each proxy at once, and returns the clusters that have answered.
 async fn write_twice([one, other]: [SocketAddr; 2]) -> [String; 2] {
@@ -53,6 +54,62 @@ async fn standby_of_a_distant_site_behind_nat_opens_only_after_a_lasting_loss() 
     assert_eq!(answer["cluster"], "us-east");
     assert_eq!(write_through(client.outbound()).await, "us-east");
     wait_until("the event", async || events(&shop).await.contains("no path reached the instances in plant")).await;
+}
+
+/// Loses the active site, which relays to a standby behind NAT, and compares the calls with the forecast.
+async fn lose_the_active_site_and_its_relay(has_second_relay: bool) {
+    let wan = network(4);
+    let mut east = found(&wan, "").await;
+    let mut _west = None;
+    if has_second_relay {
+        _west = Some(join(Cluster::at_site("us-west", &wan, 3, ""), &east).await);
+    }
+    (1..3).for_each(|site| wan.put_behind_nat(site));
+    let (shop, plant) = tokio::join!(guest("shop", &wan, 1, &east), guest("plant", &wan, 2, &east));
+    let _instances = tokio::join!(
+        with_priority(&east, 1),
+        with_priority(&plant, 2),
+        Workload::run(&plant, "oven", 21, Mesh::None, Offer::Exported)
+    );
+    let proxy = shop.at(port::EGRESS);
+    shop.sees("press", "plant", 1).await;
+    tokio::join!(answers_from(proxy, "press", "us-east"), answers_from(proxy, "oven", "plant"));
+
+    // Both the caller and the relay know it, also of a service that the relay does not serve.
+    let risks = "not the loss of us-east: shop/oven is reached only through its relays; \
+                 shop/press is ready elsewhere only behind its relays";
+    for cluster in [&shop, &east] {
+        wait_until(risks, async || {
+            let status = cluster.cli_output("status").await;
+            if has_second_relay { !status.contains("its relays") } else { status.contains(risks) }
+        })
+        .await;
+    }
+    let forecast = shop.forecast("us-east", "press").await;
+    if !has_second_relay {
+        wait_for_path(&shop, "plant", "through us-east").await;
+        assert!(shop.forecast("us-east", "oven").await.is_failure());
+        let strict = "cluster test-failover us-east --strict";
+        wait_for(strict, async || east.cli_output(strict).await.find("shop reaches plant only through us-east")).await;
+    }
+
+    east.crash().await;
+    if has_second_relay {
+        answers_from(proxy, "press", "plant").await;
+    }
+    forecast.assert_came_true(&CallCount::of(proxy, "press").await);
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables"]
+async fn loss_of_the_only_relay_to_the_standby_is_forecast() {
+    Box::pin(lose_the_active_site_and_its_relay(false)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables"]
+async fn standby_behind_a_second_relay_is_forecast_to_take_over() {
+    Box::pin(lose_the_active_site_and_its_relay(true)).await;
 }
 
 /// Lets the active site recover while the only hub is silent, and checks that the first write reaches it.

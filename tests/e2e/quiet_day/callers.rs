@@ -86,6 +86,9 @@ impl Caller {
             _ => self.request(proxy, method.clone(), user).await,
         };
         journal.count_call();
+        if let Ok(instance) = &answer {
+            journal.count_answer(self.site, self.service.name, instance);
+        }
 
         let outcome = match answer {
             Ok(instance) if self.may_answer(&instance) => return,

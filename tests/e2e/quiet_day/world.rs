@@ -18,12 +18,14 @@ use super::alerts::Alerts;
 use super::application::Application;
 use super::callers::{Caller, Proxy, USERS};
 use super::deployment::{ADDRESSES, Deployment, Surroundings};
-use super::journal::{Journal, failover_events, unix_millis};
+use super::journal::{Journal, cluster_of, failover_events, unix_millis};
 use super::plan::{
-    ACTIVE, CALLING_SITES, CART, CLUSTERS, Chore, Layout, Routing, SERVICES, SERVING_SITES, SHOP, STANDBY, WITNESS,
+    ACTIVE, CALLING_SITES, CART, CLUSTERS, Chore, Layout, Routing, SERVICES, SERVING_SITES, SHOP, SITES, STANDBY,
+    WITNESS,
 };
 use super::site::{GATEWAY_CONFIG, Site, create_token};
 use crate::federation::{Cluster, port};
+use crate::reports::CallCount;
 use crate::workload::{Mesh, OUTBOUND, Offer, SIDECAR_STATUS, manifests};
 
 /// The host numbers of a site's calling sidecar, of the instance that nobody calls, and of the first other instance.
@@ -38,8 +40,11 @@ const SCALE_BY: usize = 3;
 const STEP_PAUSE: Duration = Duration::from_secs(3);
 /// The least time between two losses. TCP's backoff would make one long outage of losses that follow more closely.
 const LOSS_GAP: Duration = Duration::from_secs(5);
-/// The calls that follow the last chore, about ten seconds' worth.
-const FINAL_CALLS: u64 = 1_000;
+/// The calls that follow the last chore, about twenty seconds' worth: 130 for each site and service, so that a count is
+/// within 4.5 sigma of its share.
+const FINAL_CALLS: u64 = 2_500;
+/// The calls of each site to each service after the active site is lost.
+const CALLS_AFTER_LOSS: u32 = 10;
 
 static REQUESTS: [Method; 2] = [Method::GET, Method::POST];
 static CONNECTIONS: [Method; 1] = [Method::CONNECT];
@@ -172,14 +177,25 @@ impl World {
         surroundings.journal.note(format_args!("ended:  {chore:?}"));
     }
 
-    /// Ends the calls, and asserts that the day had no violation.
+    /// Ends the calls, and asserts that the day had no violation, and that the reports agree with the calls.
     pub(super) async fn finish(self) {
         let journal = &self.surroundings.journal;
+        journal.take_answers();
         let enough = journal.calls() + FINAL_CALLS;
         wait_until("calls to go on", async || journal.calls() >= enough).await;
         drop(self.is_idle);
         self.callers.join_all().await;
 
+        // The few users of the sticky service do not follow the shares.
+        for ((site, service), count) in journal.take_answers().into_iter().filter(|((_, name), _)| *name != CART.name) {
+            let gateway = self.sites[usize::from(site)].gateway();
+            let usual = SERVING_SITES.map(|site| CLUSTERS[usize::from(site)]);
+            let checks =
+                [gateway.check_shares(service, &count).await, gateway.check_events(service, &usual, &count).await];
+            for untrue in checks.into_iter().filter_map(Result::err) {
+                journal.violation(format_args!("{} has counted {untrue}", gateway.name));
+            }
+        }
         for site in &self.sites {
             check_stickiness(site, journal).await;
             for event in failover_events(site.gateway().ask(["event", "list"]).await, self.began) {
@@ -190,6 +206,30 @@ impl World {
             journal.violation(format_args!("an alert fired: {alert}"));
         }
         journal.assert_quiet();
+
+        lose_the_active_site(&self.sites[usize::from(SHOP)], &self.surroundings.wan).await;
+    }
+}
+
+/// Cuts the active site off, and compares the calls of `shop` with its forecast.
+async fn lose_the_active_site(shop: &Site, wan: &RoutedWan) {
+    let mut forecasts = Vec::new();
+    for service in SERVICES {
+        forecasts.push((service, shop.gateway().forecast(CLUSTERS[usize::from(ACTIVE)], service.name).await));
+    }
+
+    wan.part(&[ACTIVE], &Vec::from_iter((0..SITES).filter(|site| *site != ACTIVE)));
+    for (service, forecast) in forecasts {
+        let [sidecar, _] = proxies_of(shop);
+        let mut caller = Caller::new(SHOP, service, sidecar, 0);
+        let mut count = CallCount::default();
+        for user in 0..CALLS_AFTER_LOSS {
+            match caller.get(user).await {
+                Ok(instance) => count.add(cluster_of(&instance)),
+                Err(_) => count.failed += 1,
+            }
+        }
+        forecast.assert_came_true(&count);
     }
 }
 

@@ -27,6 +27,8 @@ impl Cluster {
 async fn failover_events_survive_a_restart_without_quorum() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let (mut near, _far) = tokio::join!(east.run_reviews(""), west.run_reviews(""));
+    tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
+    tokio::join!(east.wait_for_journal(), west.wait_for_journal());
     let watch = east.spawn("watch", ["--admin", "unix:data/admin.sock", "event", "list", "--watch", "-n", "shop"]);
     let seconds =
         async |at| metric(at, "isthmus_failover_seconds", r#"service="shop/reviews",failed_cluster="us-east""#).await;
@@ -39,6 +41,7 @@ async fn failover_events_survive_a_restart_without_quorum() {
         }
         assert_eq!(east.ask(["status"]).await["ongoing"][0]["service"], "shop/reviews");
         wait_until("the metric", async || seconds(east.at(port::METRICS)).await >= Some(1.0)).await;
+        east.wait_for_true_reports("reviews", &["us-east"], &["us-west"]).await;
         near.revive_sidecar(&east).await;
         tokio::join!(east.event(FAILOVER, true), west.event(FAILOVER, true));
     }

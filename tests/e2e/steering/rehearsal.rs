@@ -3,7 +3,7 @@
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::{Value, json};
 
-use super::{INGRESS, with_ingresses};
+use super::{INGRESS, ROUTE, with_ingresses};
 use crate::advice::run_printed_commands;
 use crate::federation::{Cluster, host, port, start, text};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, manifests};
@@ -13,6 +13,13 @@ apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: closed, namespace: shop}
 spec: {action: DENY, rules: [{to: [{operation: {paths: [/orders/*], ports: ['9080']}}]}]}
+";
+
+const DENY_AT_INGRESS: &str = "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: closed, namespace: isthmus-system}
+spec: {selector: {matchLabels: {istio: ingressgateway}}, action: DENY, rules: [{to: [{operation: {paths: [/shop/*]}}]}]}
 ";
 
 impl Cluster {
@@ -99,6 +106,44 @@ async fn failover_dry_run_reports_the_calls_that_would_fail() {
     let blocked = ["isthmus-system/gateway", "isthmus-system/ingress", "shop/web"]
         .map(|from| format!("{from} us-east shop/reviews gateway"));
     east.wait_for_failing_calls(&blocked.each_ref().map(String::as_str)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
+async fn failover_dry_run_judges_the_other_ingress_as_real_requests_find_it() {
+    let [east, west] = with_ingresses("").await;
+    let rewriting = ROUTE.replace(
+        "[{backendRefs",
+        "[{matches: [{path: {value: /shop}}], filters: [{type: URLRewrite, urlRewrite: {hostname: inner, \
+         path: {type: ReplacePrefixMatch, replacePrefixMatch: /orders}}}], backendRefs",
+    );
+    let route = rewriting.replace("  rules:", "  hostnames: [example.com]\n  rules:");
+    east.write("route.yaml", &route);
+    let _instances = tokio::join!(east.run_reviews(""), west.run_reviews(""));
+    tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
+    let wait_for_status = async |cluster: &Cluster, path, status| {
+        let get = async || http::get_as(cluster.at(INGRESS[0]), "example.com", path).await.expect("an answer");
+        wait_until(&format!("{status} in {}", cluster.name), async || get().await.status == status).await;
+    };
+    wait_for_status(&east, "/other", 404).await;
+    wait_for_status(&east, "/shop/1", 200).await;
+
+    let at_ingress = ["isthmus-system/ingress us-west shop/reviews ingress"];
+    let at_backend =
+        ["us-east", "us-west"].map(|cluster| format!("isthmus-system/ingress {cluster} shop/reviews policy"));
+    for (manifests, status, failing) in [
+        (route.replace("example.com", "example.org"), 404, &at_ingress[..]),
+        (format!("{route}---{DENY_AT_INGRESS}"), 403, &at_ingress),
+        (route.replace("/shop", "/store"), 404, &at_ingress),
+        (format!("{route}---{DENY}"), 403, &at_backend.each_ref().map(String::as_str)),
+        (String::new(), 404, &at_ingress),
+        (route.clone(), 200, &[]),
+    ] {
+        west.write("route.yaml", &manifests);
+        wait_for_status(&west, "/shop/1", status).await;
+        east.wait_for_failing_calls(failing).await;
+    }
+    east.ask(["cluster", "test-failover", "--strict"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
