@@ -21,7 +21,7 @@ use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
 
-use crate::state::GatewaySnapshot;
+use crate::state::{FenceEffect, GatewaySnapshot};
 pub(crate) use caller::{ExplainedCaller, OutboundHop};
 pub(crate) use direct::simulate_direct_call;
 pub(crate) use ingress::{RoutedRequest, judge_ingress};
@@ -122,6 +122,14 @@ impl Facts<'_> {
         &self.now.config.cluster
     }
 
+    /// Reports that `service` lacks an export or an instance. If a fence may be why, its remedy replaces the usual one.
+    fn unless_fenced(&self, service: &ServiceName, text: String, remedy: String) -> StepResult {
+        match self.now.fence_on(service) {
+            Some(FenceEffect { cause, remedy }) => Bad(format!("{text}; {cause}"), remedy),
+            None => Bad(text, remedy),
+        }
+    }
+
     /// Whether the dry run went to an instance of this cluster, or to none.
     fn is_here(&self, dry_run_result: &DryRunResult) -> bool {
         dry_run_result.cluster.is_empty() || dry_run_result.cluster == self.own_cluster().as_str()
@@ -186,6 +194,17 @@ impl Facts<'_> {
             && self
                 .backend()
                 .is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.has_healthy_port()));
+        let needs_other_cluster = |result: &DryRunResult| match result.cause() {
+            Cause::Connection | Cause::Identity | Cause::Instance => {
+                !self.is_here(result) || (!has_instance && remotes().next().is_some())
+            }
+            _ => false,
+        };
+        if self.dry_run_result.as_ref().is_some_and(needs_other_cluster)
+            && let Some(FenceEffect { cause, remedy }) = self.now.own_fence()
+        {
+            return Bad(cause, remedy);
+        }
         // While the remote gateways are down, a dry run finds no instance.
         let fails = self
             .dry_run_result
@@ -378,11 +397,11 @@ impl Facts<'_> {
                 let remedy = format!(
                     "start a pod, or compare the labels of the pods with the selector: `{kubectl} -n {namespace} describe service {name}`"
                 );
-                return Bad(format!("no pod belongs to the Service {service}"), remedy);
+                return self.unless_fenced(service, format!("no pod belongs to the Service {service}"), remedy);
             }
             if result.upstream.is_empty() || has_left {
                 let remedy = format!("start one, or see why none is ready: `isthmus service show {service}`");
-                return Bad(format!("no instance is ready: {}", ready()), remedy);
+                return self.unless_fenced(service, format!("no instance is ready: {}", ready()), remedy);
             }
             let remedy = "check that the application runs, and listens on the port that the Service names";
             Bad(result.reason.clone(), remedy.to_owned())

@@ -27,7 +27,7 @@ use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::observe::unknown_keys::UnknownKeys;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
-pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach, route_object};
+pub(crate) use snapshot::{FenceEffect, GatewaySnapshot, is_offline, reach, route_object};
 use tokio::sync::watch;
 
 use crate::audit;

@@ -57,7 +57,11 @@ async fn fence_names_the_open_tokens_that_the_site_has_used() {
     }
 
     assert_eq!(run_printed_commands(&printed, east.directory(), &[]).await, 1, "{printed}");
-    assert_eq!(east.cli_output("problem list").await, "no problems\n");
+    let problems = east.cli_output("problem list").await;
+    assert!(
+        problems.starts_with("cluster shop: notice: us-east fenced it") && problems.lines().count() == 1,
+        "{problems}"
+    );
     let mut renamed = Cluster::new("other", "");
     let config = fs::read_to_string(renamed.path("gateway.yaml")).expect("readable");
     fs::write(renamed.path("gateway.yaml"), config.replace("other-1/a", "shop-1/a")).expect("written");

@@ -187,6 +187,15 @@ pub struct Status {
     /// The rules that confine this cluster's calls.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_residency: Vec<ResidencyRule>,
+    /// Whether this cluster is fenced.
+    #[serde(default)]
+    pub is_fenced: bool,
+    /// The five other clusters that were fenced last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fenced: Vec<Departed>,
+    /// The CustomResourceDefinitions that have disappeared, each as a sentence with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_definitions: Vec<String>,
 }
 
 /// Data planes whose plug-ins are restricted by seccomp alone.

@@ -65,6 +65,9 @@ pub struct Endpoints {
     pub port: Option<u16>,
     /// The rule that decides the shares, in words.
     pub rule: Option<String>,
+    /// The fence that may keep calls from instances in other clusters, in words.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<String>,
     /// The cluster-specific host names, each of which reaches only one cluster's instances.
     #[serde(default)]
     pub cluster_names: Vec<String>,

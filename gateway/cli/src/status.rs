@@ -56,12 +56,24 @@ pub(super) fn table(status: &Status) -> String {
     ];
     let registry_problems = registry.problems.iter().map(|problem| ("", printable(problem)));
     let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
-    let lines = own.into_iter().chain(losses).chain(ongoing).chain(residency).chain(others);
+    let fences = fence_lines(status).map(|line| ("fenced", line));
+    let definitions = status.missing_definitions.iter().map(|missing| ("kubernetes", printable(missing)));
+    let lines =
+        own.into_iter().chain(fences).chain(definitions).chain(losses).chain(ongoing).chain(residency).chain(others);
     lines.chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<11} {value}");
         text
     })
+}
+
+fn fence_lines(status: &Status) -> impl Iterator<Item = String> {
+    let own = status.is_fenced.then(|| "this cluster, so the others refuse it and only seem to be down".to_owned());
+    let others = status.fenced.iter().map(|fence| {
+        let why = printable(fence.fenced_because.as_deref().unwrap_or_default());
+        format!("{}, by {} at {}: {why}", fence.cluster, fence.by, time::moment(fence.at))
+    });
+    own.into_iter().chain(others)
 }
 
 /// Returns the output lines that say whether the exported services survive the loss of each cluster.

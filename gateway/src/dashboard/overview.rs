@@ -167,7 +167,10 @@ fn health_summary(
     let problems = now.problems().problems;
     let outage = problems.iter().find(|problem| problem.is_outage());
     let down: Vec<_> = clusters.iter().filter(|cluster| cluster.reach == Reach::Down).collect();
-    if let [first, ..] = down.as_slice() {
+    // To a fenced cluster, all others seem to be down.
+    if let [first, ..] = down.as_slice()
+        && !now.is_fenced()
+    {
         let names = down.iter().map(|cluster| cluster.name.as_str()).collect::<Vec<_>>().join(", ");
         let verb = if down.len() == 1 { "does" } else { "do" };
         let since = since(now.now, first.heard_at);

@@ -11,6 +11,7 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::audit::AuditEvent::{Drained, Evacuated};
 use isthmus_model::registry::audit::AuditRecord;
+use isthmus_model::registry::departure::DepartureKind;
 
 use super::Observations;
 use super::services::join_truncated;
@@ -40,6 +41,7 @@ fn describe_command(record: &AuditRecord) -> String {
 
 pub(super) fn current_observations(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
     let mut states = Vec::new();
+    let is_fenced = now.is_fenced();
     for cluster in now.clusters().clusters {
         let name = &cluster.name;
         let mut add =
@@ -56,8 +58,11 @@ pub(super) fn current_observations(now: &GatewaySnapshot) -> Vec<(EventKey, Obse
             add(Evacuation, Notice, format!("{name} was drained"), ordered());
         }
         if cluster.reach == Reach::Down {
-            let (severity, cause) =
-                if cluster.terms.may_be_off { (Good, "it may be off") } else { (Bad, "none of its gateways answers") };
+            let (severity, cause) = match cluster.terms.may_be_off {
+                _ if is_fenced => (Bad, "this cluster is fenced"),
+                true => (Good, "it may be off"),
+                false => (Bad, "none of its gateways answers"),
+            };
             add(ClusterDown, severity, format!("{name} was unreachable"), Some(cause.to_owned()));
             continue;
         }
@@ -94,7 +99,11 @@ impl FederationEvents {
         }
         for cluster in were.difference(&are) {
             self.paths.remove(*cluster);
-            add(MembershipChanged, cluster, Notice, format!("{cluster} left the federation, or was fenced"));
+            let what = match now.registry.departed().get(*cluster).map(|departure| &departure.manner) {
+                Some(DepartureKind::Fenced { .. }) => "was fenced",
+                Some(DepartureKind::Left) | None => "left the federation",
+            };
+            add(MembershipChanged, cluster, Notice, format!("{cluster} {what}"));
         }
         for (cluster, paths) in now.paths_in_use() {
             let path = join_truncated(paths.into_iter(), ", ");

@@ -57,7 +57,8 @@ impl Facts<'_> {
             let known = self.now.snapshot.services.keys().chain(self.now.snapshot.unimported.keys());
             let meant = closest_name(&to.to_string(), known.map(ToString::to_string));
             let meant = meant.map(|name| format!("did you mean {name}? If not: ")).unwrap_or_default();
-            return Bad(format!("no cluster exports {to}, and {own} does not have it"), meant + &export());
+            let missing = format!("no cluster exports {to}, and {own} does not have it");
+            return self.unless_fenced(to, missing, meant + &export());
         };
         let host = self.asked.host.as_deref().unwrap_or_default();
         let named = InstanceName::from_host(host).map(|instance| instance.cluster);
@@ -75,7 +76,7 @@ impl Facts<'_> {
             return Bad(format!("{to} has no port {port}; it has {others}"), remedy);
         }
         if self.asked.host.is_some() && !service.federated {
-            return Bad(format!("no cluster exports {to}"), export());
+            return self.unless_fenced(to, format!("no cluster exports {to}"), export());
         }
         if self.asked.local || !service.federated {
             let text = format!("{} in {own}", to.name);
@@ -90,7 +91,9 @@ impl Facts<'_> {
                     format!("{own} has no Service {to}, and so no local name for it"),
                     format!("call {}", to.host()),
                 ),
-                (false, false) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
+                (false, false) => {
+                    self.unless_fenced(to, format!("{text} has no local name, and no cluster exports it"), export())
+                }
             };
         }
         if let Some(reason) = self.dns_error.as_ref().filter(|_| self.asked.entry.is_none()) {

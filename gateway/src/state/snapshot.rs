@@ -7,6 +7,7 @@ mod clusters;
 mod declaration;
 mod exports;
 mod exposure;
+mod fences;
 mod instances;
 mod issuance;
 mod machines;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub(crate) use clusters::reach;
+pub(crate) use fences::FenceEffect;
 pub(crate) use issuance::is_offline;
 use isthmus_api as api;
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
@@ -44,7 +46,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::ports::PortsExhausted;
 use isthmus_proxy::plugins::PluginState;
-use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
+use isthmus_sources::{ObjectKey, ObjectKind, ProblemCause, ProblemSeverity, SourceState};
 pub(crate) use routes::route_object;
 
 use super::{AdminState, ReplicasReader};
@@ -179,7 +181,16 @@ impl GatewaySnapshot {
                 sidecars: self.sidecars_without_landlock,
             },
             data_residency: self.residency_rules(),
+            is_fenced: self.is_fenced(),
+            fenced: self.fenced_clusters(),
+            missing_definitions: self.missing_definitions(),
         }
+    }
+
+    fn missing_definitions(&self) -> Vec<String> {
+        let problems = self.source.problems.iter();
+        let missing = problems.filter(|problem| problem.cause == Some(ProblemCause::MissingDefinition));
+        missing.map(|problem| problem.reason.clone()).collect()
     }
 
     fn vips(&self) -> api::Vips {
@@ -285,7 +296,7 @@ impl GatewaySnapshot {
             .chain(self.exposure_problems())
             .chain(self.shared_exports());
         let problems = problems.chain(self.export_conflicts()).chain(self.membership_problems());
-        let problems = problems.chain(self.residency_problems()).collect();
+        let problems = problems.chain(self.fence_notices()).chain(self.residency_problems()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
 
@@ -293,7 +304,10 @@ impl GatewaySnapshot {
     fn why_empty(&self, name: &ServiceName) -> String {
         match self.snapshot.services.get(name).and_then(|service| service.confinement.as_ref()) {
             Some(confinement) => format!("it was called, but {confinement}: run and export it in an allowed cluster"),
-            None => WITHOUT_INSTANCES.to_owned(),
+            None => match self.fence_on(name) {
+                Some(FenceEffect { cause, remedy }) => format!("it was called and has no instance: {cause}; {remedy}"),
+                None => WITHOUT_INSTANCES.to_owned(),
+            },
         }
     }
 

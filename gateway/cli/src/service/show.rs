@@ -50,7 +50,8 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
     let overloads = endpoints.overloads.iter().map(|overload| format!("overloaded: {overload}\n"));
     let names = endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"));
     let routes = endpoints.route_notes.iter().map(|note| format!("route: {}\n", printable(note)));
-    let notes: String = rule.chain(routes).chain(moved).chain(overloads).chain(names).collect();
+    let fence = endpoints.fence.iter().map(|fence| format!("fence: {fence}\n"));
+    let notes: String = rule.chain(routes).chain(moved).chain(overloads).chain(names).chain(fence).collect();
     format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}{}", without(&endpoints.silent_gateways))
 }
 

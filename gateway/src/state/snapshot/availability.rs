@@ -25,7 +25,7 @@ impl GatewaySnapshot {
     pub(super) fn outage_problems(&self) -> Vec<Problem> {
         // If this gateway cannot take part in the federation, report only that: all peers then appear down, and the
         // advice for lost peers would do harm.
-        if let Some(why) = self.standing.problem(self.now) {
+        if let Some(why) = self.standing.problem(self.now).or_else(|| self.own_fence_problem()) {
             return vec![Problem::about("registry".to_owned(), "error", &why)];
         }
         let registry = self.disk_failure().or_else(|| self.lost_quorum());

@@ -23,8 +23,9 @@ impl GatewaySnapshot {
     }
 
     /// Returns the clusters that left or were fenced, and have not joined again.
-    fn departed(&self) -> Vec<api::Departed> {
-        let gone = self.registry.departed().iter().filter(|(name, _)| !self.registry.clusters().contains(name));
+    pub(super) fn departed(&self) -> Vec<api::Departed> {
+        let members = self.registry.clusters();
+        let gone = self.registry.departed().iter().filter(|(name, _)| !members.contains(name));
         gone.map(|(name, departure)| departed(name, departure)).collect()
     }
 

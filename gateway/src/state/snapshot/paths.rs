@@ -86,8 +86,8 @@ impl GatewaySnapshot {
     /// Returns a problem if the registry's leader has not reached this gateway since it joined, and for each cluster
     /// that cannot connect to it.
     pub(super) fn inbound_reachability_problems(&self) -> Vec<Problem> {
-        // Peers refuse an expired gateway, however good the network is.
-        if self.standing.is_expired(self.now) {
+        // Peers refuse an expired or fenced gateway, however good the network is.
+        if self.standing.is_expired(self.now) || self.is_fenced() {
             return Vec::new();
         }
         if !self.paths.is_registry_overdue && self.paths.one_way_clusters.is_empty() {

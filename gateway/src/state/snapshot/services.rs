@@ -12,7 +12,7 @@ use isthmus_model::service::Endpoint;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{GatewayEndpoint, RemoteBackend, Service};
 
-use super::{GatewaySnapshot, clusters};
+use super::{FenceEffect, GatewaySnapshot, clusters};
 
 /// The requested service or port does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +25,16 @@ pub(crate) enum NotFound {
     /// The service is exported, and the cluster lacks its namespace.
     #[error("{0} is exported, but this cluster lacks its namespace: run kubectl create namespace {namespace}", namespace = .0.namespace)]
     Namespace(ServiceName),
+    /// A fence may have withdrawn the service.
+    #[error("{service} is unknown here: {cause}; {remedy}")]
+    Fenced {
+        /// The service.
+        service: ServiceName,
+        /// The fence.
+        cause: String,
+        /// The ways to get the service back.
+        remedy: String,
+    },
     /// The service does not have the port.
     #[error("{service} has no port {port}; it has {ports}")]
     Port {
@@ -76,7 +86,10 @@ impl GatewaySnapshot {
         let service =
             self.snapshot.services.get(name).ok_or_else(|| match self.snapshot.unimported.contains_key(name) {
                 true => NotFound::Namespace(name.clone()),
-                false => NotFound::Service(name.clone()),
+                false => match self.fence_on(name) {
+                    Some(FenceEffect { cause, remedy }) => NotFound::Fenced { service: name.clone(), cause, remedy },
+                    None => NotFound::Service(name.clone()),
+                },
             })?;
         if let Some(port) = port.filter(|port| service.port(*port).is_none()) {
             let ports: Vec<String> = service.ports.iter().map(|port| port.port.to_string()).collect();
@@ -92,6 +105,7 @@ impl GatewaySnapshot {
             cluster_names: service.named_clusters.iter().map(|named| name.host_in(&named.cluster)).collect(),
             levels: port.map(|port| self.levels(service, port)).unwrap_or_default(),
             route_notes: Vec::new(),
+            fence: self.fence_note(name),
             moved: Vec::new(),
             overloads: Vec::new(),
             silent_gateways: Vec::new(),
