@@ -28,6 +28,7 @@ mod remote;
 mod route_notes;
 mod routes;
 mod server;
+mod shares;
 mod takeover;
 mod tokens;
 mod traffic;

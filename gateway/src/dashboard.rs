@@ -34,6 +34,7 @@ fn parts<'a>(calls: impl Iterator<Item = &'a Calls>, name: impl Fn(&Calls) -> Op
         name,
         per_second: sum.per_second,
         failed_per_second: sum.failed_per_second,
+        denied_per_second: sum.denied_per_second,
         history: sum.history,
     };
     let mut parts: Vec<Part> = sums.into_iter().map(part).collect();

@@ -5,6 +5,7 @@
 //! each other for these calls, for `top`, `graph` and the dashboard.
 
 mod comparisons;
+mod denials;
 mod destinations;
 mod first_seen;
 mod history;
@@ -14,15 +15,16 @@ mod overloads;
 pub mod prometheus;
 mod standby_calls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub(crate) use comparisons::{ComparisonPool, ReporterId};
+pub(crate) use denials::{DENIALS_COUNTED_FOR, UnevenDenial};
 use destinations::{RecentDestinations, ServiceCluster};
 use first_seen::FirstSeen;
-use history::TrafficHistory;
-pub use history::{Observed, PRESENT, STEP, STEPS};
+use history::{EDGE_STEPS, OPERATION_STEPS, TrafficHistory};
+pub use history::{Lookback, Observed, PRESENT, STEP, STEPS};
 use isthmus_api::Event;
 use isthmus_model::decision::plan::standby::SkipNotice;
 use isthmus_model::name::{ClusterName, ServiceName};
@@ -52,7 +54,9 @@ const NOTICE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The recent calls that this cluster's data planes report to this gateway. Clones share them.
 #[derive(Clone)]
 pub struct Live {
-    history: Arc<Mutex<TrafficHistory>>,
+    history: Arc<Mutex<TrafficHistory<EDGE_STEPS>>>,
+    /// The calls by route and gRPC method. In a table of their own, they displace no edge.
+    operations: Arc<Mutex<TrafficHistory<OPERATION_STEPS>>>,
     recent_destinations: Arc<Mutex<RecentDestinations>>,
     standby_calls: Arc<Mutex<StandbyCalls>>,
     /// Wakes the journal, so that the event has the time of the first call.
@@ -71,6 +75,7 @@ impl Default for Live {
     fn default() -> Self {
         Self {
             history: Arc::default(),
+            operations: Arc::default(),
             recent_destinations: Arc::default(),
             standby_calls: Arc::default(),
             standby_called: Arc::default(),
@@ -107,6 +112,13 @@ impl Live {
         answers
     }
 
+    /// Lists the clusters that deny this gateway's data planes, although another cluster would serve them.
+    pub(crate) fn uneven_denials(&self, view: &View) -> BTreeSet<UnevenDenial> {
+        let is_exported_here =
+            |name: &ServiceName| view.services.get(name).is_some_and(|service| service.exported_here);
+        denials::uneven_denials(&self.history.lock().access(self.began.elapsed()), is_exported_here)
+    }
+
     /// Returns the taps and temporary access log filters.
     #[must_use]
     pub fn orders(&self) -> &ObserveOrders {
@@ -118,6 +130,10 @@ impl Live {
         let now = self.began.elapsed();
         let mut history = self.history.lock();
         for (edge, tally) in calls {
+            if edge.is_operation() {
+                self.operations.lock().add(reporter, now, covers, edge, &tally);
+                continue;
+            }
             self.recent_destinations.lock().record(&edge);
             history.add(reporter, now, covers, edge, &tally);
         }
@@ -156,15 +172,26 @@ impl Live {
         self.recent_destinations.lock().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
     }
 
-    /// Returns the calls that `is_wanted` selects. A query shortens the report interval, and the first one waits for
-    /// new reports.
-    pub async fn look(&self, is_wanted: impl Fn(&Edge) -> bool, with_history: bool) -> Vec<Observed> {
+    /// Returns the calls that `is_wanted` selects, and then their current [operations](Edge::is_operation). A query
+    /// shortens the report interval, and the first one waits for new reports. [`Lookback::Last`] does none of this.
+    pub async fn look(&self, is_wanted: impl Fn(&Edge) -> bool, lookback: &Lookback) -> Vec<Observed> {
+        let has_calls = |observed: &Observed| observed.present.count > 0;
+        if let Lookback::Last(_) = lookback {
+            let mut observed = self.history.lock().recent(self.began.elapsed(), is_wanted, lookback);
+            observed.retain(has_calls);
+            return observed;
+        }
+
         let is_first = !self.is_viewed();
         self.last_query_at.send_replace(Some(Instant::now()));
         if is_first {
             sleep(FIRST_REPORTS_WITHIN).await;
         }
-        self.history.lock().recent(self.began.elapsed(), is_wanted, with_history)
+        let now = self.began.elapsed();
+        let mut observed = self.history.lock().recent(now, &is_wanted, lookback);
+        let operations = self.operations.lock().recent(now, &is_wanted, &Lookback::Present);
+        observed.extend(operations.into_iter().filter(has_calls));
+        observed
     }
 
     fn is_viewed(&self) -> bool {
@@ -206,6 +233,7 @@ impl Live {
             let (covers, calls) = plane.take_calls();
             self.record_calls("", covers, calls);
             self.history.lock().remove_expired(self.began.elapsed());
+            self.operations.lock().remove_expired(self.began.elapsed());
             self.comparisons.remove_expired();
         }
     }
@@ -224,7 +252,7 @@ mod tests {
             async move { live.changed(REPORT_INTERVAL).await }
         });
         tokio::task::yield_now().await;
-        live.look(|_| true, false).await;
+        live.look(|_| true, &Lookback::Present).await;
         changes.await.expect("no panic");
         assert_eq!(live.report_interval(), REPORT_INTERVAL_VIEWED);
         let began = Instant::now();

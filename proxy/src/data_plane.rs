@@ -301,10 +301,13 @@ impl DataPlane {
         self.0.observer.telemetry()
     }
 
-    /// Returns the calls counted since the previous invocation, and the time since then.
+    /// Returns the calls counted since the previous invocation, and the time since then. Their
+    /// [operations](Edge::is_operation) follow them.
     #[must_use]
     pub fn take_calls(&self) -> (Duration, Vec<(Edge, CallCounts)>) {
-        self.0.metrics.pairs.take_calls()
+        let (covers, mut calls) = self.0.metrics.pairs.take_calls();
+        calls.extend(self.0.metrics.operations.take_calls());
+        (covers, calls)
     }
 
     /// Limits for one client without a sidecar.

@@ -6,6 +6,7 @@
 mod expiring;
 pub mod exposition;
 mod memory;
+mod operations;
 pub mod scrape;
 
 use std::fmt::{self, Write};
@@ -26,6 +27,7 @@ use prometheus_client::registry::{Registry, Unit};
 use scrape::Scrapes;
 use tokio::time::Instant;
 
+use crate::observe::operations::{OPERATIONS_OF_GATEWAY, OPERATIONS_OF_SIDECAR, Operations};
 use crate::observe::overloads::Overloads;
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
 use crate::observe::skip_notices::SkipNotices;
@@ -253,13 +255,15 @@ pub struct Metrics {
     pub scrapes: Scrapes,
     /// Requests and connections for each pair of workloads.
     pub(crate) pairs: Arc<Pairs>,
+    /// Requests by route and gRPC method.
+    pub(crate) operations: Arc<Operations>,
 }
 
 impl Metrics {
     /// Registers a sidecar's metrics.
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::with(registry, Pairs::new(PAIRS_OF_SIDECAR));
+        let metrics = Self::with(registry, Pairs::new(PAIRS_OF_SIDECAR), Operations::new(OPERATIONS_OF_SIDECAR));
         let help = "Whether the rules that redirected the application's ports are gone";
         registry.register("isthmus_redirection_lost", help, metrics.redirection_lost.clone());
         metrics
@@ -268,10 +272,10 @@ impl Metrics {
     /// Registers a gateway's metrics, which have room for more pairs.
     #[must_use]
     pub fn register_at_gateway(registry: &mut Registry) -> Self {
-        Self::with(registry, Pairs::new(PAIRS_OF_GATEWAY))
+        Self::with(registry, Pairs::new(PAIRS_OF_GATEWAY), Operations::new(OPERATIONS_OF_GATEWAY))
     }
 
-    fn with(registry: &mut Registry, pairs: Pairs) -> Self {
+    fn with(registry: &mut Registry, pairs: Pairs, operations: Operations) -> Self {
         let pairs = Arc::new(pairs);
         let constructor: fn() -> Histogram = || Histogram::new(LATENCY_BOUNDS);
         let latency = Family::new_with_constructor(constructor);
@@ -301,6 +305,7 @@ impl Metrics {
             overloads: Arc::default(),
             scrapes: Scrapes::default(),
             pairs,
+            operations: Arc::new(operations),
         };
         let registry = registry.sub_registry_with_prefix("isthmus");
         registry.register("requests", "Finished requests", metrics.requests.clone());
@@ -335,6 +340,7 @@ impl Metrics {
         let help = "Lookups of pairs of workloads that found the table full";
         registry.register("pairs_unlisted", help, metrics.pairs.unlisted.clone());
         registry.register_collector(Box::new(memory::MemoryMetrics));
+        registry.register_collector(Box::new(operations::OperationMetrics(metrics.operations.clone())));
         metrics.overloads.register(registry);
         metrics.begin();
         metrics
@@ -367,6 +373,7 @@ impl Metrics {
         self.begin_service(String::new());
 
         self.pairs.remove_expired(now);
+        self.operations.remove_expired(now);
         self.requests.remove_expired(now);
         self.retries.remove_expired(now);
         self.ejections.remove_expired(now);

@@ -7,6 +7,7 @@
 mod access_log;
 pub mod examples;
 pub(crate) mod flow;
+pub(crate) mod operations;
 pub mod overloads;
 pub(crate) mod pairs;
 pub mod peer;

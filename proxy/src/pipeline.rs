@@ -183,7 +183,7 @@ async fn serve_outbound(
         let written = || exchange.authority(Scheme::Http).map(|authority| authority.host);
         let host = || written().unwrap_or_else(|_| called.service.name.host());
         let called = OriginalUrl { scheme: Scheme::Http, host: &host, port };
-        evaluate_match(connection, routes.match_request(&head), &exchange.request, &head, &called)?
+        evaluate_match(connection, routes.match_request(&head), &exchange.request, &head, &called, record)?
     };
     // If the called port is declared as HTTP/1, ignore the client's version: it says nothing about the protocol of the
     // rule's backend.
@@ -243,6 +243,7 @@ async fn serve_inbound(
         ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
     };
     if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Last).await? {
+        record.other.attempts = 0;
         return Ok(reply);
     }
     if exchange.extensions.as_mut().is_some_and(|extensions| extensions.is_target_changed) {

@@ -4,10 +4,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
+use isthmus_model::rules::http::RouteRule;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::spawn_blocking;
 
-use crate::federation::{ANY_PORT, Federation, HOST, HTTP, endpoint, reviews};
+use crate::federation::{ANY_PORT, Federation, HOST, HTTP, SERVICE, endpoint, reviews};
+use crate::mesh_routes::{below, route, rule, to};
 
 /// Enough that work done once, or by a timer, rounds to nothing.
 const REQUESTS: u64 = 1_000;
@@ -56,6 +58,12 @@ fn request_through_one_sidecar_stays_within_its_allocation_budget() {
     let caller = runtime.block_on(federation.outbound("us-east", service));
     let count = allocations(&runtime, caller.address);
     assert!(count <= 24, "{count}");
+
+    let [unnamed, named] = [None, Some("shop/reviews#0".into())].map(|name| {
+        route(&caller, vec![RouteRule { name, ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
+        allocations(&runtime, caller.address)
+    });
+    assert_eq!(named, unnamed, "counting a request by its route allocates nothing");
 }
 
 #[test]

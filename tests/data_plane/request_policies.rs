@@ -27,12 +27,13 @@ use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalA
 use isthmus_model::rules::http::{Cors, HttpRoute, Parent, RouteTable};
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::telemetry::{CallCounts, Denial};
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Service, View};
 use isthmus_tests::harness::http::connect_via_proxy;
-use isthmus_tests::harness::pace_clock;
+use isthmus_tests::harness::{pace_clock, wait_until};
 use isthmus_wire::ext_authz::{
     CheckRequest, CheckResponse, DeniedHttpResponse, HeaderValue as Value, HeaderValueOption, HttpStatus,
     OkHttpResponse, Status,
@@ -44,7 +45,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, SERVICE, Workload, app, dead, echo, endpoint, exchange, frozen, read_head,
+    ANY_PORT, Federation, HOST, HTTP, SERVICE, TCP, Workload, app, dead, echo, endpoint, exchange, frozen, read_head,
     remote, request, reviews, splicing_gateway, status, unsaid,
 };
 use crate::mesh_routes::{self, below, to};
@@ -296,6 +297,64 @@ async fn http_ext_authz_allows_or_denies_and_honors_fail_open() {
         decides(&west, silent, Arc::new(hasty));
         assert_eq!(status(&get(east, "/", "").await), expected, "{fail_open}: it does not answer");
     }
+}
+
+/// An application that answers 403, and forges the mark of the mesh's own denials.
+async fn forbidding_app() -> SocketAddr {
+    let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+    let address = listener.local_addr().expect("bound");
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            read_head(&mut stream).await;
+            let answer = "HTTP/1.1 403 \r\nX-Isthmus-Denial: true\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+            let _ = stream.write_all(answer.as_bytes()).await;
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn caller_counts_the_denials_of_another_cluster_with_their_reason_and_not_as_failures() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let west = federation.workload("us-west", forbidding_app().await, echo().await).await;
+    let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
+    let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
+    let assert_counted = async |cluster: &str, denial: Option<Denial>| {
+        let mut sum = CallCounts::default();
+        wait_until("the call to be counted", async || {
+            for (edge, counts) in east.plane.take_calls().1 {
+                assert_eq!((&*edge.service, &*edge.cluster), (SERVICE, cluster));
+                sum.add(&counts);
+            }
+            sum.count > 0
+        })
+        .await;
+        assert_eq!((sum.count, sum.failed, sum.denials().next()), (1, 0, denial));
+    };
+
+    let issuer = Issuer::new();
+    say(&west.view, &Selector::All, vec![allow(with_token())], vec![issuer.1.clone()]);
+    // With the valid token, the 403 is the application's.
+    for (fields, denial) in
+        [(issuer.bearer(LATER), None), (issuer.bearer(1), Some(Denial::Token)), (String::new(), Some(Denial::Policy))]
+    {
+        get(east.address, "/", &fields).await;
+        assert_counted("us-west", denial).await;
+    }
+    say(&west.view, &Selector::All, vec![allow(with_token())], vec![]);
+    connect_via_proxy(east.address, &format!("{HOST}:{TCP}")).await.expect_err("denied");
+    assert_counted("us-west", Some(Denial::Policy)).await;
+
+    // An authorizer's own response reaches the client, but not the mark by which the caller knows it.
+    decides(&west, http_checker().await, authorizer(CheckProtocol::Http(HttpCheck::default()), false));
+    let refused = get(east.address, "/", "").await;
+    assert!(status(&refused) == "302" && !refused.contains("x-isthmus"), "{refused}");
+    assert_counted("us-west", Some(Denial::Policy)).await;
+
+    let forbidden = rules::http::DirectResponse { status: 403, body: String::new() };
+    mesh_routes::route(&east, vec![mesh_routes::rule(below("/"), rules::http::RouteAction::Respond(forbidden))]);
+    get(east.address, "/", "").await;
+    assert_counted("", Some(Denial::Policy)).await;
 }
 
 /// Admits requests, and reports to the application how much of their bodies it got.

@@ -1,10 +1,12 @@
 //! HTTP and TCP calls through every entry point to every kind of destination, and calls that must fail.
 
 mod dashboard;
+mod denials;
 mod explain;
 mod metrics;
 mod monitoring;
 mod observe;
+mod operations;
 mod watch;
 
 use std::net::SocketAddr;

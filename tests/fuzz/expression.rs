@@ -7,6 +7,7 @@ use crate::bends::{Bends, corpus};
 
 const REQUESTS: [LoggedRequest<'static>; 3] = [
     LoggedRequest {
+        grpc_status: None,
         code: 503,
         milliseconds: 1_200,
         method: "GET",
@@ -14,9 +15,25 @@ const REQUESTS: [LoggedRequest<'static>; 3] = [
         path: "/api/v1",
         is_mutual_tls: true,
     },
-    LoggedRequest { code: 200, milliseconds: 12, method: "POST", host: "reviews", path: "/", is_mutual_tls: false },
+    LoggedRequest {
+        code: 200,
+        grpc_status: Some(13),
+        milliseconds: 12,
+        method: "POST",
+        host: "reviews",
+        path: "/",
+        is_mutual_tls: false,
+    },
     // An opaque TCP connection.
-    LoggedRequest { code: 0, milliseconds: 30_000, method: "", host: "", path: "", is_mutual_tls: true },
+    LoggedRequest {
+        code: 0,
+        grpc_status: None,
+        milliseconds: 30_000,
+        method: "",
+        host: "",
+        path: "",
+        is_mutual_tls: true,
+    },
 ];
 
 /// Evaluates `text` for each request. Returns `None` if it does not parse.

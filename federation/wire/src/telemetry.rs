@@ -5,7 +5,7 @@ use std::sync::Arc;
 use isthmus_model::name::ClusterName;
 use isthmus_model::rules::telemetry::{
     AccessLogFormat, CallCounts, Collector, DURATION_BUCKETS, Edge, ExpressionError, LogFilter, METRICS, MetricRule,
-    PerSide, REMOVED_LABELS_MAX, TAGS_MAX, Tag, TelemetrySettings, Tracing,
+    OTHER_OPERATIONS, PerSide, REMOVED_LABELS_MAX, TAGS_MAX, Tag, TelemetrySettings, Tracing, is_operation_name,
 };
 
 use crate::error::WireError;
@@ -15,7 +15,7 @@ use crate::observe::{
     Tracing as TracingMessage,
 };
 
-/// The most pairs of caller and destination in one report: as many as a sidecar counts.
+/// The most pairs of caller and destination in one report: as many as a sidecar counts. Also the most operations.
 pub const CALLS_PER_REPORT_MAX: usize = 1_000;
 /// The most such pairs that one gateway sends to another.
 pub const CALLS_PER_GATEWAY_MAX: usize = 10_000;
@@ -108,9 +108,8 @@ pub fn decode_settings(message: SettingsMessage) -> Result<TelemetrySettings, Ex
 /// Encodes the statistics of one pair of caller and destination.
 #[must_use]
 pub fn encode_calls(edge: &Edge, tally: &CallCounts) -> Calls {
-    let Edge { source, source_cluster, service, cluster, version, is_tcp, is_mutual_tls } = edge;
-    let CallCounts { count, failed, durations } = tally;
-    let used = durations.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+    let Edge { source, source_cluster, service, cluster, version, is_tcp, is_mutual_tls, route, grpc_method } = edge;
+    let CallCounts { count, failed, denied, durations } = tally;
     Calls {
         source: source.to_string(),
         source_cluster: source_cluster.to_string(),
@@ -121,8 +120,29 @@ pub fn encode_calls(edge: &Edge, tally: &CallCounts) -> Calls {
         is_mutual_tls: *is_mutual_tls,
         count: *count,
         failed: *failed,
-        durations: durations[..used].to_vec(),
+        denied: encode_counts(denied),
+        durations: encode_counts(durations),
+        route: route.to_string(),
+        grpc_method: grpc_method.to_string(),
     }
+}
+
+/// Encodes a list of counts without the zeros at its end.
+#[must_use]
+pub fn encode_counts(counts: &[u32]) -> Vec<u32> {
+    let used = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+    counts[..used].to_vec()
+}
+
+/// Decodes a list of counts. Further ones, of a later version, are left out.
+#[must_use]
+pub fn decode_counts<const LENGTH: usize>(counts: &[u32]) -> [u32; LENGTH] {
+    std::array::from_fn(|place| counts.get(place).copied().unwrap_or(0))
+}
+
+/// Decodes the name of a route or a gRPC method. An invalid one is replaced, so that its calls stay an operation.
+fn decode_operation(name: &str) -> Box<str> {
+    if is_operation_name(name) { name } else { OTHER_OPERATIONS }.into()
 }
 
 /// Decodes the statistics of one pair of caller and destination.
@@ -150,10 +170,15 @@ pub fn decode_calls(message: &Calls) -> Result<(Edge, CallCounts), WireError> {
         version: field::text("calls.version", &message.version)?.into(),
         is_tcp: message.is_tcp,
         is_mutual_tls: message.is_mutual_tls,
+        route: decode_operation(&message.route),
+        grpc_method: decode_operation(&message.grpc_method),
     };
-    let mut tally =
-        CallCounts { count: message.count, failed: message.failed.min(message.count), ..CallCounts::default() };
-    tally.durations[..message.durations.len()].copy_from_slice(&message.durations);
+    let tally = CallCounts {
+        count: message.count,
+        failed: message.failed.min(message.count),
+        denied: decode_counts(&message.denied),
+        durations: decode_counts(&message.durations),
+    };
     Ok((edge, tally))
 }
 
@@ -186,12 +211,20 @@ mod tests {
         };
         assert_eq!(decode_settings(encode_settings(&settings)), Ok(settings));
 
-        let edge = Edge { source: "shop/web".into(), service: "www.example.com".into(), ..Edge::default() };
-        let mut tally = CallCounts { count: 3, failed: 1, ..CallCounts::default() };
+        let edge = Edge {
+            source: "shop/web".into(),
+            service: "www.example.com".into(),
+            route: "shop/out#0".into(),
+            grpc_method: "a.B/C".into(),
+            ..Edge::default()
+        };
+        let mut tally = CallCounts { count: 3, failed: 1, denied: [0, 2, 0], ..CallCounts::default() };
         tally.durations[4] = 3;
         let message = encode_calls(&edge, &tally);
         assert_eq!(message.durations.len(), 5);
         assert_eq!(decode_calls(&message), Ok((edge, tally)));
+        let escaped = decode_calls(&Calls { grpc_method: "\u{1b}[2J".to_owned(), ..message.clone() });
+        assert_eq!(&*escaped.expect("replaced").0.grpc_method, OTHER_OPERATIONS);
         decode_calls(&Calls { durations: vec![0; 17], ..message.clone() }).expect_err("too many");
         decode_calls(&Calls { source: "a".repeat(200), ..message.clone() }).expect_err("too long");
         decode_calls(&Calls { cluster: "\u{1b}[2J".to_owned(), ..message }).expect_err("no name");

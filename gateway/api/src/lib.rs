@@ -102,15 +102,15 @@ pub use membership::{
 };
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
-    Certificate, Certificates, ClusterTraffic, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
-    ServicePage, ServiceRow, ServiceRows, Severity, Verdict, WorstCalls,
+    Certificate, Certificates, ChartStep, ClusterTraffic, Graph, GraphEdge, Instances, Link, Node, OperationRow,
+    Overview, Part, RuleRow, ServicePage, ServiceRow, ServiceRows, Severity, Verdict, WorstCalls,
 };
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
 pub use registry::{RegistryView, Replica, Role};
 pub use services::{Backend, ClusterResults, Destination, Endpoints, Level, MovedCalls, Overload, Service, Services};
 pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
-pub use traffic::{Calls, Sum, TrafficReport};
+pub use traffic::{Calls, DeniedCalls, Sum, TrafficReport};
 
 /// The prefix of `CONTEXT_OF_<cluster>`, the placeholder for a cluster's kubeconfig context in suggested commands. Only
 /// the user's kubeconfig has the real name.
@@ -171,6 +171,9 @@ pub struct Status {
     /// The ongoing failovers, evacuations and outages. Only with `?services=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ongoing: Option<Vec<Event>>,
+    /// The calls that the mesh has lately denied, the most denials first. Only with `?services=true`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied: Vec<DeniedCalls>,
     /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services
     /// stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -134,6 +134,9 @@ pub struct ServiceRow {
     pub per_second: f64,
     /// Failed calls a second.
     pub failed_per_second: f64,
+    /// Calls a second that the mesh denies.
+    #[serde(default)]
+    pub denied_per_second: f64,
     /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
     /// Calls in each step of the last 15 minutes, oldest first.
@@ -166,16 +169,55 @@ pub struct ServicePage {
     pub versions: Vec<Part>,
     /// The clusters that respond, each with its history.
     pub clusters: Vec<Part>,
+    /// Its calls by route and gRPC method, the worst first.
+    #[serde(default)]
+    pub operations: Vec<OperationRow>,
+    /// The length of a step of `chart`, in seconds.
+    #[serde(default)]
+    pub step_seconds: u64,
+    /// Its errors and latency in the last 15 minutes, oldest first.
+    #[serde(default)]
+    pub chart: Vec<ChartStep>,
     /// Its routes and policies in this gateway's cluster.
     #[serde(default)]
     pub rules: Vec<RuleRow>,
     /// Its events, the latest first.
     pub events: Vec<Event>,
-    /// The destinations of requests for its first port.
+    /// The destinations of requests for a port whose calls depart from the planned shares, or else for its first.
     pub endpoints: Endpoints,
     /// The values offered for `?hours=N`, which reads the clusters' histories from Prometheus. Empty without a
     /// Prometheus server.
     pub ranges: Vec<u32>,
+}
+
+/// The calls to a service with one route and one gRPC method.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OperationRow {
+    /// The rule of a route, as `namespace/route#rule`.
+    pub route: Option<String>,
+    /// The gRPC method.
+    pub grpc_method: Option<String>,
+    /// Calls a second.
+    pub per_second: f64,
+    /// Failed calls a second.
+    pub failed_per_second: f64,
+    /// Calls a second that the mesh denies.
+    pub denied_per_second: f64,
+    /// The 99th percentile of the durations, in milliseconds.
+    pub p99_ms: Option<f64>,
+}
+
+/// The calls to a service in one step of its history.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ChartStep {
+    /// All calls.
+    pub calls: u32,
+    /// The failed calls.
+    pub failed: u32,
+    /// The median duration in milliseconds; null without requests.
+    pub p50_ms: Option<f64>,
+    /// The 99th percentile of the durations, in milliseconds.
+    pub p99_ms: Option<f64>,
 }
 
 /// A rule of a route, or a policy.
@@ -183,6 +225,9 @@ pub struct ServicePage {
 pub struct RuleRow {
     /// Its object.
     pub object: String,
+    /// The name of a route's rule in [`OperationRow`].
+    #[serde(default)]
+    pub route: Option<String>,
     /// The requests that it matches.
     pub requests: String,
     /// The effect on those requests.
@@ -198,6 +243,9 @@ pub struct Part {
     pub per_second: f64,
     /// Failed calls a second.
     pub failed_per_second: f64,
+    /// Calls a second that the mesh denies.
+    #[serde(default)]
+    pub denied_per_second: f64,
     /// Calls in each step of the last 15 minutes or of the hours that were asked for, oldest first.
     pub history: Vec<u32>,
 }

@@ -51,8 +51,7 @@ pub struct Backend {
     pub total: u32,
 }
 
-/// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
-/// destinations that failed recently.
+/// The destinations of requests for a service port.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The service.
@@ -76,7 +75,11 @@ pub struct Endpoints {
     pub route_notes: Vec<String>,
     /// The destinations grouped by proximity, nearest first.
     pub levels: Vec<Level>,
-    /// The calls that brownout failover shifts to a better-performing cluster, overriding the shares in `levels`.
+    /// The number of this cluster's calls in the last ten seconds, if the shares in `levels` are measured from them.
+    /// They are when data planes depart from the planned shares, as in a brownout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measured_calls: Option<u32>,
+    /// The calls that brownout failover shifts to a better-performing cluster.
     #[serde(default)]
     pub moved: Vec<MovedCalls>,
     /// The clusters in which instances are overloaded, on any port.
@@ -196,6 +199,9 @@ pub struct Destination {
     /// destinations in proportion to capacity.
     #[serde(default)]
     pub share_permille: u32,
+    /// The share that the rules give it, if `share_permille` is [measured](Endpoints::measured_calls).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planned_permille: Option<u32>,
     /// Whether the gateway is reachable; null for an instance in the local cluster.
     pub reach: Option<Reach>,
     /// Ready instances behind the address.

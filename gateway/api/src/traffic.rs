@@ -1,6 +1,9 @@
 //! Traffic between callers and services.
 
-use isthmus_model::rules::telemetry::CallCounts;
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use isthmus_model::rules::telemetry::{CallCounts, DURATION_BUCKETS, Denial};
 use serde::{Deserialize, Serialize};
 
 /// The recent calls from or to the gateway's cluster, and those that other clusters' gateways report.
@@ -10,6 +13,9 @@ pub struct TrafficReport {
     pub step_seconds: u64,
     /// By caller and destination, the busiest first.
     pub calls: Vec<Calls>,
+    /// The same calls by route and gRPC method, as far as they have one. They have no version and no history.
+    #[serde(default)]
+    pub operations: Vec<Calls>,
     /// Gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier version.
     pub silent_gateways: Vec<String>,
 }
@@ -27,6 +33,12 @@ pub struct Calls {
     pub cluster: Option<String>,
     /// The version of that instance.
     pub version: Option<String>,
+    /// The rule of a route that the calls match, as `namespace/route#rule`. Only in `operations`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<String>,
+    /// The gRPC method as `package.Service/Method`, or `other`. Only in `operations`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grpc_method: Option<String>,
     /// Whether these are connections, and not requests.
     pub tcp: bool,
     /// Whether both ends had a certificate.
@@ -34,8 +46,14 @@ pub struct Calls {
     pub mutual_tls: bool,
     /// Calls a second, in the last ten seconds.
     pub per_second: f64,
-    /// Failed calls a second: 5xx, or no response.
+    /// Failed calls a second: 5xx, its gRPC counterpart, or no response.
     pub failed_per_second: f64,
+    /// Calls a second that the mesh denies. They do not count as failed.
+    #[serde(default)]
+    pub denied_per_second: f64,
+    /// The reasons for these denials.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied_by: Vec<Denial>,
     /// The median duration in milliseconds.
     pub p50_ms: Option<f64>,
     /// The 99th percentile of the durations, in milliseconds.
@@ -46,6 +64,28 @@ pub struct Calls {
     pub history: Vec<u32>,
     /// Failed calls in each of those steps.
     pub failed_history: Vec<u32>,
+    /// The histogram of durations in each of those steps. The gateway computes a service's chart from it.
+    #[serde(skip)]
+    pub duration_history: Vec<[u32; DURATION_BUCKETS]>,
+}
+
+/// Calls of the last 20 seconds with one caller and one destination, of which the mesh has denied some.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedCalls {
+    /// The caller as `namespace/app`; null if it is not authenticated.
+    pub source: Option<String>,
+    /// Its cluster.
+    pub source_cluster: Option<String>,
+    /// The service as `namespace/name`, or an external host; null if the denial came before it was known.
+    pub service: Option<String>,
+    /// The cluster that got the calls; null if the caller's own proxy denied them.
+    pub cluster: Option<String>,
+    /// All calls.
+    pub calls: u32,
+    /// The denied calls.
+    pub denied: u32,
+    /// The reasons.
+    pub denied_by: Vec<Denial>,
 }
 
 /// The sum of several rows of [`Calls`].
@@ -55,6 +95,10 @@ pub struct Sum {
     pub per_second: f64,
     /// Failed calls a second.
     pub failed_per_second: f64,
+    /// Denied calls a second.
+    pub denied_per_second: f64,
+    /// The reasons for the denials.
+    pub denied_by: BTreeSet<Denial>,
     /// The histogram of their durations.
     pub durations: CallCounts,
     /// The calls of each step of the history.
@@ -66,6 +110,8 @@ impl Sum {
     pub fn add(&mut self, calls: &Calls) {
         self.per_second += calls.per_second;
         self.failed_per_second += calls.failed_per_second;
+        self.denied_per_second += calls.denied_per_second;
+        self.denied_by.extend(&calls.denied_by);
         let mut more = CallCounts::default();
         more.durations.iter_mut().zip(&calls.durations).for_each(|(sum, count)| *sum = *count);
         self.durations.add(&more);
@@ -77,6 +123,20 @@ impl Sum {
     #[must_use]
     pub fn failures(&self) -> f64 {
         if self.per_second > 0.0 { self.failed_per_second / self.per_second } else { 0.0 }
+    }
+
+    /// The share of denied calls.
+    #[must_use]
+    pub fn denials(&self) -> f64 {
+        if self.per_second > 0.0 { self.denied_per_second / self.per_second } else { 0.0 }
+    }
+
+    /// Orders sums by their failures, then by their denials, then by their calls, the most first.
+    #[must_use]
+    pub fn worst_first(&self, other: &Self) -> Ordering {
+        let failures = other.failed_per_second.total_cmp(&self.failed_per_second);
+        let denials = other.denied_per_second.total_cmp(&self.denied_per_second);
+        failures.then(denials).then(other.per_second.total_cmp(&self.per_second))
     }
 
     /// Formats the calls a second, with one decimal below 10.

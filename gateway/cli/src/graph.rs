@@ -102,7 +102,7 @@ mod tests {
             ..Calls::default()
         };
         let calls = vec![calls(Some("shop/web"), "shop/reviews", 5.0), calls(None, "shop/web", 0.0)];
-        let traffic = TrafficReport { step_seconds: 10, calls, silent_gateways: Vec::new() };
+        let traffic = TrafficReport { step_seconds: 10, calls, ..TrafficReport::default() };
         let shown = |service: Option<&str>, dot| {
             let service = service.map(|service| service.parse().expect("valid"));
             text(service.as_ref(), dot, &traffic)

@@ -3,11 +3,12 @@
 use std::fmt::Write as _;
 
 use isthmus_api::{
-    ClusterLoss, Event, Issuance, Member, RegistryState, ResidencyRule, Role, Status, UnboundVip, Vips,
+    ClusterLoss, DeniedCalls, Event, Issuance, Member, RegistryState, ResidencyRule, Role, Status, UnboundVip, Vips,
     WithoutLandlock, time,
 };
 
 use super::table::printable;
+use super::top::reasons;
 
 pub(super) const EXAMPLES: &str = "\
 On a machine without a gateway, the default is the kubeconfig's current context.
@@ -45,6 +46,8 @@ pub(super) fn table(status: &Status) -> String {
         .map(|line| ("", line));
     let ongoing = status.ongoing.iter().flat_map(|events| ongoing_event_lines(events));
     let ongoing = std::iter::once("failovers").chain(std::iter::repeat("")).zip(ongoing);
+    let denied = truncate_list(status.denied.iter().map(denied_line), "isthmus top");
+    let denied = std::iter::once("denied").chain(std::iter::repeat("")).zip(denied);
     let residency =
         std::iter::once("residency").chain(std::iter::repeat("")).zip(status.data_residency.iter().map(residency_line));
     let others = [
@@ -58,8 +61,8 @@ pub(super) fn table(status: &Status) -> String {
     let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
     let fences = fence_lines(status).map(|line| ("fenced", line));
     let definitions = status.missing_definitions.iter().map(|missing| ("kubernetes", printable(missing)));
-    let lines =
-        own.into_iter().chain(fences).chain(definitions).chain(losses).chain(ongoing).chain(residency).chain(others);
+    let lines = own.into_iter().chain(fences).chain(definitions).chain(losses).chain(ongoing).chain(denied);
+    let lines = lines.chain(residency).chain(others);
     lines.chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<11} {value}");
@@ -104,6 +107,14 @@ fn cluster_loss_lines(losses: &[ClusterLoss], rules: &[ResidencyRule]) -> Vec<St
         lines.push(format!("exports: the loss of any {which} cluster, by their instances; try the calls with `isthmus cluster test-failover`"));
     }
     lines
+}
+
+fn denied_line(row: &DeniedCalls) -> String {
+    let DeniedCalls { calls, denied, .. } = row;
+    let place = |cluster: &Option<String>| cluster.as_ref().map(|cluster| format!(" in {cluster}")).unwrap_or_default();
+    let caller = format!("{}{}", row.source.as_deref().unwrap_or("outside"), place(&row.source_cluster));
+    let called = format!("{}{}", row.service.as_deref().unwrap_or("an unknown destination"), place(&row.cluster));
+    printable(&format!("{denied} of {calls} recent calls from {caller} to {called} ({})", reasons(&row.denied_by)))
 }
 
 fn residency_line(ResidencyRule { name, namespaces, services, allowed, excluded }: &ResidencyRule) -> String {

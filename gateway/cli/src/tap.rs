@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use isthmus_api::{TapRequest, Tapped};
 use isthmus_config::duration;
-use isthmus_model::rules::telemetry::LogFilter;
+use isthmus_model::rules::telemetry::{GRPC_STATUSES, LogFilter};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -19,6 +19,7 @@ It shows at most 100 requests a second of each sidecar, and ends after ten minut
 Examples:
   isthmus tap shop/reviews
   isthmus tap shop/reviews --from shop/productpage --code 5xx
+  isthmus tap shop/reviews --grpc-status INTERNAL
   isthmus tap shop/reviews --path /api --slower 500ms --for 1m
   isthmus tap shop/reviews --header x-request-id -o json | jq .duration";
 
@@ -44,6 +45,9 @@ pub(super) struct Args {
     /// Only this status: 404 or 5xx
     #[arg(long)]
     code: Option<Code>,
+    /// Only gRPC calls with this status: INTERNAL or 13
+    #[arg(long, value_name = "STATUS", value_parser = grpc_status)]
+    grpc_status: Option<usize>,
     /// Only requests that take longer: 500ms, 2s
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     slower: Option<Duration>,
@@ -72,6 +76,13 @@ impl FromStr for Code {
     }
 }
 
+/// Returns the number of a gRPC status.
+fn grpc_status(text: &str) -> Result<usize, &'static str> {
+    let named = GRPC_STATUSES.iter().position(|name| name.eq_ignore_ascii_case(text));
+    let number = named.or(text.parse().ok()).filter(|number| *number < GRPC_STATUSES.len());
+    number.ok_or("write a gRPC status such as INTERNAL, or its number from 0 to 16")
+}
+
 /// Checks that a text can be quoted in a filter.
 fn quotable(text: &str) -> Result<String, &'static str> {
     if text.contains(['"', '\\']) { Err("it can have no quotes and backslashes") } else { Ok(text.to_owned()) }
@@ -87,8 +98,9 @@ impl Args {
         let method = self.method.as_ref().map(|method| format!("request.method == \"{method}\""));
         let path = self.path.as_ref().map(|path| format!("request.url_path.startsWith(\"{path}\")"));
         let code = self.code.map(|Code(first, last)| format!("response.code >= {first} && response.code <= {last}"));
+        let grpc_status = self.grpc_status.map(|status| format!("response.grpc_status == {status}"));
         let slower = self.slower.map(|slower| format!("request.duration > duration(\"{}ms\")", slower.as_millis()));
-        let conditions: Vec<String> = [method, path, code, slower].into_iter().flatten().collect();
+        let conditions: Vec<String> = [method, path, code, grpc_status, slower].into_iter().flatten().collect();
         if conditions.is_empty() {
             return Ok(LogFilter::All);
         }
@@ -153,8 +165,9 @@ fn line(request: &Value, headers: &[String]) -> String {
         "-" => String::new(),
         flag => format!(" {flag}"),
     };
+    let grpc_status = request["grpc_status"].as_str().map(|status| format!(" grpc={status}")).unwrap_or_default();
     let mut line = format!(
-        "{time} {} {} {} {}{flag} {} ms",
+        "{time} {} {} {} {}{grpc_status}{flag} {} ms",
         text("source_workload"),
         text("method"),
         text("path"),
@@ -181,13 +194,16 @@ mod tests {
             method: Some("GET".to_owned()),
             path: Some("/api".to_owned()),
             code: Some("5xx".parse().expect("valid")),
+            grpc_status: grpc_status("internal").ok(),
             slower: Some(Duration::from_millis(500)),
             headers: Vec::new(),
             lasts: Duration::from_secs(1),
         };
         let expected = "request.method == \"GET\" && request.url_path.startsWith(\"/api\") \
-                        && response.code >= 500 && response.code <= 599 && request.duration > duration(\"500ms\")";
+                        && response.code >= 500 && response.code <= 599 && response.grpc_status == 13 \
+                        && request.duration > duration(\"500ms\")";
         assert_eq!(args.filter().expect("valid").to_string(), expected);
+        assert!(grpc_status("13") == Ok(13) && grpc_status("17").is_err() && grpc_status("broken").is_err());
         assert!("6xx".parse::<Code>().is_err() && "abc".parse::<Code>().is_err() && quotable("a\"b").is_err());
     }
 
@@ -198,5 +214,8 @@ mod tests {
             "response_code": 503, "response_flags": "UF", "duration": 12, "header.x-id": "7",
         });
         assert_eq!(line(&request, &["x-id".to_owned()]), "03:04:05.678 web-1 GET /a 503 UF 12 ms x-id=7");
+        let call =
+            json!({"method": "POST", "path": "/a.B/C", "response_code": 200, "grpc_status": "INTERNAL", "duration": 1});
+        assert_eq!(line(&call, &[]), " - POST /a.B/C 200 grpc=INTERNAL 1 ms");
     }
 }

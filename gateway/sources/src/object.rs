@@ -342,14 +342,16 @@ pub(crate) fn check(
             endpoint_slice::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::EndpointSlice)
         }
         ServiceExport => service_export::convert(typed(manifest, warnings)?, warnings).map(Object::ServiceExport),
-        GrpcRoute => http_route::grpc::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute),
-        HttpRoute => http_route::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute),
+        GrpcRoute => http_route::grpc::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
+            .map(Object::HttpRoute),
+        HttpRoute => {
+            http_route::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings).map(Object::HttpRoute)
+        }
         TlsRoute | TcpRoute => {
             http_route::connections::convert(typed(manifest, warnings)?, key, rules, warnings).map(Object::HttpRoute)
         }
-        VirtualService => {
-            virtual_service::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute)
-        }
+        VirtualService => virtual_service::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
+            .map(Object::HttpRoute),
         DestinationRule => destination_rule::convert(typed(manifest, warnings)?, own, rules, warnings)
             .map(Box::new)
             .map(Object::DestinationRule),

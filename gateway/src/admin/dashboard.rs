@@ -14,7 +14,7 @@ use isthmus_model::value::time::UnixMillis;
 use serde::Deserialize;
 
 use super::failure::AdminError;
-use super::traffic::{proxies, traffic};
+use super::traffic::{proxies, service_traffic, traffic};
 use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
 use crate::state::{AdminState, GatewaySnapshot};
@@ -86,10 +86,12 @@ async fn service(
     let Path((namespace, name)) = path.map_err(|rejection| bad_request(rejection.body_text()))?;
     let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad_request(rejection.body_text()))?;
     let name = ServiceName { namespace, name };
-    let traffic = dashboard::steadied(traffic(&state, true).await);
-    let page = dashboard::service(&current_snapshot(&state), &traffic, latest_events(&state).await, &name);
+    let traffic = dashboard::steadied(service_traffic(&state, &name).await);
+    let now = current_snapshot(&state);
+    let page = dashboard::service(&now, &traffic, latest_events(&state).await, &name);
     let unknown = || AdminError::new(StatusCode::NOT_FOUND, format!("service {name} is unknown to this gateway"));
     let mut page = page.ok_or_else(unknown)?;
+    super::shares::add_reports(&state, &now, &mut page.endpoints, false).await;
     if let Some(hours) = hours {
         let server = state.config.prometheus.as_ref().filter(|_| page.ranges.contains(&hours));
         let server = &server.ok_or_else(|| bad_request(format!("`hours` must be one of {:?}", page.ranges)))?.url;

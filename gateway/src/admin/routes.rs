@@ -133,16 +133,11 @@ async fn endpoints(
     let Query(PortQuery { port }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let found = now.endpoints(&ServiceName { namespace, name }, port);
     let mut found = found.map_err(|error| AdminError::new(StatusCode::NOT_FOUND, error.to_string()))?;
-    if let Some(port) = found.port {
-        let moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
-        found.moved = moved.entries;
-        found.silent_gateways = moved.silent;
-    }
-    let (overloads, route_notes) = tokio::join!(
-        super::overloads::overloads(&state, &now.registry, [&found.service]),
-        super::route_notes::route_notes(&state, &now, &found.service),
+    let service = found.service.clone();
+    let (route_notes, ()) = tokio::join!(
+        super::route_notes::route_notes(&state, &now, &service),
+        super::shares::add_reports(&state, &now, &mut found, port.is_some()),
     );
-    found.overloads = overloads;
     found.route_notes = route_notes;
     Ok(Json(found))
 }
@@ -177,8 +172,9 @@ async fn status(
     let mut status = now.status();
     if query.services {
         status.losses = Some(now.cluster_loss_impacts());
-        status.ongoing =
-            Some(events::cluster_events(&state, 0).await.into_iter().filter(api::Event::affects_calls).collect());
+        let (events, denied) = tokio::join!(events::cluster_events(&state, 0), traffic::denied_calls(&state));
+        status.ongoing = Some(events.into_iter().filter(api::Event::affects_calls).collect());
+        status.denied = denied;
     }
     Ok(Json(status))
 }

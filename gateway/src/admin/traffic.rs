@@ -1,14 +1,15 @@
 //! The calls that the federation's data planes report, and the list of sidecars.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use isthmus_api as api;
 use isthmus_model::decision::comparison::{self, MovedTraffic};
-use isthmus_model::name::ServiceName;
-use isthmus_model::rules::telemetry::Edge;
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::rules::telemetry::{CallCounts, Edge};
 
-use crate::live::{Observed, PRESENT, STEP};
+use crate::live::{DENIALS_COUNTED_FOR, Lookback, Observed, PRESENT, STEP};
 use crate::peers::PeerResponses;
 use crate::sidecars::own_proxies;
 use crate::state::AdminState;
@@ -31,14 +32,58 @@ pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
 
 /// Returns the federation's recent calls, as far as this gateway is allowed to see them.
 pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::TrafficReport {
+    report(state, &if with_history { Lookback::History { durations_of: None } } else { Lookback::Present }).await
+}
+
+/// Returns the recent calls with their history, which for `service` also has durations.
+pub(super) async fn service_traffic(state: &AdminState, service: &ServiceName) -> api::TrafficReport {
+    report(state, &Lookback::History { durations_of: Some(service.to_string()) }).await
+}
+
+async fn report(state: &AdminState, lookback: &Lookback) -> api::TrafficReport {
+    let PeerResponses { entries, silent } = observe(state, lookback, |_| true).await;
+    api::TrafficReport { silent_gateways: silent, ..merge_reports(entries) }
+}
+
+/// Returns the calls that this gateway knows, and the gateways of the clusters that `is_asked` selects.
+pub(super) async fn observe(
+    state: &AdminState,
+    lookback: &Lookback,
+    is_asked: impl Fn(&ClusterName) -> bool,
+) -> PeerResponses<Observed> {
     let others = async {
         match &state.others {
-            Some(others) => others.recent_calls(with_history).await,
+            Some(others) => others.recent_calls(lookback, is_asked).await,
             None => PeerResponses::default(),
         }
     };
-    let (own, others) = tokio::join!(state.live.look(|_| true, with_history), others);
-    api::TrafficReport { silent_gateways: others.silent, ..merge_reports(own.into_iter().chain(others.entries)) }
+    let (own, mut all) = tokio::join!(state.live.look(|_| true, lookback), others);
+    all.entries.extend(own);
+    all
+}
+
+/// Lists the calls of which the mesh has lately denied some, the most denials first.
+pub(super) async fn denied_calls(state: &AdminState) -> Vec<api::DeniedCalls> {
+    let mut sums: BTreeMap<_, CallCounts> = BTreeMap::new();
+    for Observed { edge, present, .. } in observe(state, &Lookback::Last(DENIALS_COUNTED_FOR), |_| true).await.entries {
+        sums.entry([edge.source, edge.source_cluster, edge.service, edge.cluster]).or_default().add(&present);
+    }
+    let row = |(names, counts): ([Box<str>; 4], CallCounts)| {
+        let [source, source_cluster, service, cluster] = names.map(known);
+        let denied_by = counts.denials().collect();
+        api::DeniedCalls {
+            source,
+            source_cluster,
+            service,
+            cluster,
+            calls: counts.count,
+            denied: counts.all_denied(),
+            denied_by,
+        }
+    };
+    let mut rows: Vec<_> = sums.into_iter().map(row).filter(|row| row.denied > 0).collect();
+    rows.sort_by_key(|row| Reverse(row.denied));
+    rows
 }
 
 /// Sums the calls to a service port that brownout failover shifts to other clusters: for all data planes of this
@@ -91,16 +136,28 @@ fn merge_reports(observed: impl IntoIterator<Item = Observed>) -> api::TrafficRe
                     *calls = calls.saturating_add(more);
                     *failed = failed.saturating_add(more_failed);
                 }
+                // An older gateway reports no durations.
+                sum.step_durations
+                    .resize(sum.step_durations.len().max(observed.step_durations.len()), Default::default());
+                for (count, more) in
+                    sum.step_durations.as_flattened_mut().iter_mut().zip(observed.step_durations.as_flattened())
+                {
+                    *count = count.saturating_add(*more);
+                }
             }
         }
     }
-    let mut calls: Vec<api::Calls> = sums.into_values().map(calls).collect();
-    calls.sort_by(|one, other| other.per_second.total_cmp(&one.per_second));
-    api::TrafficReport { step_seconds: STEP.as_secs(), calls, silent_gateways: Vec::new() }
+    let mut rows: Vec<api::Calls> = sums.into_values().map(calls).collect();
+    rows.sort_by(|one, other| other.per_second.total_cmp(&one.per_second));
+    let (operations, calls) = rows.into_iter().partition(|row| row.route.is_some() || row.grpc_method.is_some());
+    api::TrafficReport { step_seconds: STEP.as_secs(), calls, operations, silent_gateways: Vec::new() }
 }
 
-fn calls(Observed { edge, present, steps }: Observed) -> api::Calls {
-    let known = |text: Box<str>| (!text.is_empty()).then(|| text.into_string());
+fn known(text: Box<str>) -> Option<String> {
+    (!text.is_empty()).then(|| text.into_string())
+}
+
+fn calls(Observed { edge, present, steps, step_durations }: Observed) -> api::Calls {
     let (history, failed_history) = steps.into_iter().unzip();
     api::Calls {
         source: known(edge.source),
@@ -108,22 +165,25 @@ fn calls(Observed { edge, present, steps }: Observed) -> api::Calls {
         service: known(edge.service),
         cluster: known(edge.cluster),
         version: known(edge.version),
+        route: known(edge.route),
+        grpc_method: known(edge.grpc_method),
         tcp: edge.is_tcp,
         mutual_tls: edge.is_mutual_tls,
         per_second: f64::from(present.count) / PRESENT.as_secs_f64(),
         failed_per_second: f64::from(present.failed) / PRESENT.as_secs_f64(),
+        denied_per_second: f64::from(present.all_denied()) / PRESENT.as_secs_f64(),
+        denied_by: present.denials().collect(),
         p50_ms: present.quantile(0.5),
         p99_ms: present.quantile(0.99),
         durations: present.durations.to_vec(),
         history,
         failed_history,
+        duration_history: step_durations,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::rules::telemetry::CallCounts;
-
     use super::*;
 
     #[test]
@@ -132,10 +192,12 @@ mod tests {
             edge: Edge { source: source.into(), ..Edge::default() },
             present: CallCounts { count, failed: 1, ..CallCounts::default() },
             steps: vec![(count, 1), (0, 0)],
+            step_durations: if count == 10 { Vec::new() } else { vec![[count; _]] },
         };
         let traffic = merge_reports([observed("a/a", 10), observed("a/b", 90), observed("a/a", 20)]);
         let rates: Vec<_> = traffic.calls.iter().map(|calls| (calls.per_second, calls.history.clone())).collect();
         assert_eq!(rates, [(9.0, vec![90, 0]), (3.0, vec![30, 0])]);
+        assert_eq!(traffic.calls[1].duration_history[0][0], 20);
         assert_eq!((traffic.calls[1].failed_per_second, traffic.calls[1].p99_ms), (0.2, None));
     }
 }

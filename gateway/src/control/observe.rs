@@ -167,10 +167,10 @@ fn settings_for(
 }
 
 fn record_report(inputs: &ControlContext, identity: &SpiffeId, report: &Report) -> Result<(), Status> {
-    if report.calls.len() > CALLS_PER_REPORT_MAX {
+    if report.calls.len().max(report.operations.len()) > CALLS_PER_REPORT_MAX {
         return Err(Status::invalid_argument(format!("a report has at most {CALLS_PER_REPORT_MAX} entries")));
     }
-    let calls: Result<Vec<_>, _> = report.calls.iter().map(decode_calls).collect();
+    let calls: Result<Vec<_>, _> = report.calls.iter().chain(&report.operations).map(decode_calls).collect();
     let calls = calls.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let calls = calls.into_iter().map(|(edge, tally)| restrict_to_identity(identity, edge, tally));
     inputs.live.record_calls(&identity.to_string(), Duration::from_millis(report.covers), calls);

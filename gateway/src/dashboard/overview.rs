@@ -156,6 +156,13 @@ fn health_summary(
     calls.iter().for_each(|calls| sum.add(calls));
     let callers = match (sum.failures(), sum.per_second > 0.0) {
         (_, false) => "There are no calls at present.".to_owned(),
+        (failures, true) if sum.denied_per_second > 0.0 => {
+            format!(
+                "Callers see {:.1} % errors, and the mesh denies {:.1} % of their calls.",
+                failures * 100.0,
+                sum.denials() * 100.0
+            )
+        }
         (0.0, true) => format!("None of {} calls a second fails.", whole(sum.per_second)),
         (failures, true) => format!("Callers see {:.1} % errors.", failures * 100.0),
     };

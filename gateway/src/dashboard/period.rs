@@ -28,7 +28,9 @@ pub(crate) fn steadied(mut traffic: TrafficReport) -> TrafficReport {
         let count = (0..STEPS_MAX).find(|count| total(*count) >= CALLS_ENOUGH).unwrap_or(STEPS_MAX);
         let scale = rows.iter().map(|calls| calls.per_second).sum::<f64>() / total(count);
         for calls in rows.into_iter().filter(|_| scale > 0.0) {
+            let denied_share = calls.denied_per_second / calls.per_second.max(f64::MIN_POSITIVE);
             [calls.per_second, calls.failed_per_second] = latest(calls, count).map(|sum| sum * scale);
+            calls.denied_per_second = denied_share * calls.per_second;
         }
     }
     traffic

@@ -22,6 +22,7 @@ pub(super) fn rule_rows(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRo
     let routes = routes.flat_map(|(object, route)| {
         route.all_rules().map(move |rule| RuleRow {
             object: object.to_string(),
+            route: rule.name.as_deref().map(str::to_owned),
             requests: describe_matches(rule),
             outcome: describe_action(rule),
         })
@@ -36,6 +37,7 @@ pub(super) fn rule_rows(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRo
         .collect();
     let policies = policies.into_iter().map(|(object, outcome)| RuleRow {
         object: format!("AuthorizationPolicy {object}"),
+        route: None,
         requests: "as it says".to_owned(),
         outcome: outcome.to_owned(),
     });

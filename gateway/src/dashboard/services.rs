@@ -2,11 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_api::{self as api, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Sum, TrafficReport};
+use isthmus_api::{
+    self as api, Calls, ChartStep, Event, Instances, OperationRow, ServicePage, ServiceRow, ServiceRows, Sum,
+    TrafficReport,
+};
 use isthmus_model::name::ServiceName;
+use isthmus_model::rules::telemetry::CallCounts;
 
 use super::rules::rule_rows;
 use super::{OUTSIDE, UNKNOWN, parts};
+use crate::live::STEPS;
 use crate::live::prometheus::RANGES;
 use crate::state::GatewaySnapshot;
 
@@ -54,6 +59,7 @@ fn row(service: api::Service, sum: Sum) -> ServiceRow {
         clusters: service.backends.into_iter().map(instances).collect(),
         per_second: sum.per_second,
         failed_per_second: sum.failed_per_second,
+        denied_per_second: sum.denied_per_second,
         p99_ms: sum.p99_ms(),
         history: sum.history,
     }
@@ -86,6 +92,9 @@ pub(crate) fn service(
         calls: parts(makes, called),
         versions: parts(gets(), |calls| calls.version.clone()),
         clusters: parts(gets(), |calls| calls.cluster.clone()),
+        operations: operation_rows(traffic.operations.iter().filter(|calls| calls.service.as_ref() == Some(&text))),
+        step_seconds: traffic.step_seconds,
+        chart: chart(gets()),
         rules: rule_rows(now, name),
         events: events
             .into_iter()
@@ -94,4 +103,43 @@ pub(crate) fn service(
         endpoints,
         ranges: now.config.prometheus.iter().flat_map(|_| RANGES).collect(),
     })
+}
+
+/// Sums calls by route and gRPC method, the worst first.
+fn operation_rows<'a>(operations: impl Iterator<Item = &'a Calls>) -> Vec<OperationRow> {
+    let mut sums: BTreeMap<_, Sum> = BTreeMap::new();
+    for calls in operations {
+        sums.entry((&calls.route, &calls.grpc_method)).or_default().add(calls);
+    }
+    let mut sums = Vec::from_iter(sums);
+    sums.sort_by(|(_, one), (_, other)| one.worst_first(other));
+    let rows = sums.into_iter().take(ROWS_MAX).map(|((route, grpc_method), sum)| OperationRow {
+        route: route.clone(),
+        grpc_method: grpc_method.clone(),
+        per_second: sum.per_second,
+        failed_per_second: sum.failed_per_second,
+        denied_per_second: sum.denied_per_second,
+        p99_ms: sum.p99_ms(),
+    });
+    rows.collect()
+}
+
+/// Returns the errors and the latency of these calls in each step of the history.
+fn chart<'a>(calls: impl Iterator<Item = &'a Calls>) -> Vec<ChartStep> {
+    let mut sums = vec![CallCounts::default(); STEPS];
+    for calls in calls {
+        for (step, (sum, (count, failed))) in
+            sums.iter_mut().zip(calls.history.iter().zip(&calls.failed_history)).enumerate()
+        {
+            let durations = calls.duration_history.get(step).copied().unwrap_or_default();
+            sum.add(&CallCounts { count: *count, failed: *failed, durations, ..CallCounts::default() });
+        }
+    }
+    let step = |sum: &CallCounts| ChartStep {
+        calls: sum.count,
+        failed: sum.failed.min(sum.count),
+        p50_ms: sum.quantile(0.5),
+        p99_ms: sum.quantile(0.99),
+    };
+    sums.iter().map(step).collect()
 }

@@ -1,12 +1,15 @@
 //! Fifteen minutes of calls, by caller and destination. Pure: the time is an argument.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::{CallCounts, Edge};
+use isthmus_model::rules::telemetry::{CallCounts, DURATION_BUCKETS, Edge};
 
-/// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At this limit and
+use super::denials::{DENIALS_COUNTED_FOR, EdgeAccess};
+
+/// The most edges (pairs of caller and destination). Each takes about 5 kB, 40 MB in total. At this limit and
 /// the next, the edges that have been idle longest are evicted.
 const EDGES_MAX: usize = 8_000;
 /// The most edges per reporter, so that no reporter can fill the table.
@@ -29,33 +32,106 @@ pub const STEP: Duration = Duration::from_secs(10);
 /// The number of steps in the 15-minute history.
 pub const STEPS: usize = 90;
 
-/// The recorded calls of one caller and destination.
+/// The length of the long history of an edge: [`STEPS`] and the current step.
+pub(super) const EDGE_STEPS: usize = STEPS + 1;
+/// The length of the long history of an operation, which only decides when it expires. It takes about 1.5 kB so.
+pub(super) const OPERATION_STEPS: usize = 4;
+
+/// The period of a query, and its detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookback {
+    /// The [`PRESENT`].
+    Present,
+    /// The present, and the steps of the last 15 minutes.
+    History {
+        /// The service whose steps also have durations.
+        durations_of: Option<String>,
+    },
+    /// The calls that were reported in this last time, of 24 s at most. Data planes keep their report interval, so this
+    /// gives shares and no rates.
+    Last(Duration),
+}
+
+/// The recorded calls of one caller and destination.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Caller and destination.
     pub edge: Edge,
-    /// The current traffic: the calls in a ten-second window that ended a few seconds ago.
+    /// The current traffic: the calls in a ten-second window that ended a few seconds ago, or those of
+    /// [`Lookback::Last`].
     pub present: CallCounts,
     /// The total and failed calls in each step of the last 15 minutes, oldest first, without the current step. Empty
     /// unless the history was requested.
     pub steps: Vec<(u32, u32)>,
+    /// The histogram of durations in each of these steps. Empty unless it was requested.
+    pub step_durations: Vec<[u32; DURATION_BUCKETS]>,
 }
 
-/// The history of all edges.
+/// The history of all edges, each with `LENGTH` long steps.
 #[derive(Debug, Default)]
-pub(super) struct TrafficHistory {
-    edges: HashMap<Edge, Box<Rings>>,
+pub(super) struct TrafficHistory<const LENGTH: usize> {
+    edges: HashMap<Edge, Box<Rings<LENGTH>>>,
     /// The number of edges that each reporter created.
     reporters: HashMap<Arc<str>, usize>,
     /// The short step of the last eviction. There is at most one in a step, because each visits all edges.
     evicted_in: Option<u64>,
+    /// The short step of the last denial, so that most searches for denials visit no edge.
+    denied_in: Option<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Rings {
+struct Rings<const LENGTH: usize> {
     reporter: Arc<str>,
     fine: Ring<CallCounts, FINE_STEPS>,
-    coarse: Ring<(u32, u32), { STEPS + 1 }>,
+    coarse: Ring<LongStep, LENGTH>,
+    /// Whether most calls were denied, in the last report with a call that did not fail.
+    is_denied: Option<bool>,
+}
+
+impl<const LENGTH: usize> Rings<LENGTH> {
+    /// Sums the short steps that lie these numbers of steps before `now`.
+    fn sum(&self, now: Duration, back: Range<u64>) -> CallCounts {
+        let steps = back.filter_map(|back| number(now, FINE_STEP).checked_sub(back));
+        let mut sum = CallCounts::default();
+        steps.filter_map(|step| self.fine.at(step)).for_each(|step| sum.add(step));
+        sum
+    }
+
+    fn sum_of_last(&self, now: Duration, time: Duration) -> CallCounts {
+        self.sum(now, 0..number(time, FINE_STEP).min(FINE_STEPS as u64) + 1)
+    }
+}
+
+/// The calls of one step of the long history.
+#[derive(Clone, Copy, Debug, Default)]
+struct LongStep {
+    count: u32,
+    failed: u32,
+    /// The histogram of durations, without the [lowest bits](Self::dropped_bits), which nearly halves an edge's size.
+    durations: [u16; DURATION_BUCKETS],
+}
+
+impl LongStep {
+    /// Returns the number of bits by which the count of calls exceeds 16.
+    fn dropped_bits(&self) -> u32 {
+        u16::BITS.saturating_sub(self.count.leading_zeros())
+    }
+
+    fn add(&mut self, more: &CallCounts) {
+        let bits_before = self.dropped_bits();
+        self.count = self.count.saturating_add(more.count);
+        self.failed = self.failed.saturating_add(more.failed);
+
+        let bits = self.dropped_bits();
+        for (sum, more) in self.durations.iter_mut().zip(more.durations) {
+            let whole = (u32::from(*sum) << bits_before).saturating_add(more);
+            *sum = u16::try_from(whole >> bits).unwrap_or(u16::MAX);
+        }
+    }
+
+    fn histogram(&self) -> [u32; DURATION_BUCKETS] {
+        self.durations.map(|count| u32::from(count) << self.dropped_bits())
+    }
 }
 
 /// A ring buffer of the latest `LENGTH` steps, indexed by step number modulo `LENGTH`.
@@ -109,7 +185,7 @@ fn number(now: Duration, length: Duration) -> u64 {
     u64::try_from(now.as_millis() / length.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl TrafficHistory {
+impl<const LENGTH: usize> TrafficHistory<LENGTH> {
     /// Records `tally`, spread evenly over the period `covers` before `now`.
     pub(super) fn add(&mut self, reporter: &str, now: Duration, covers: Duration, edge: Edge, tally: &CallCounts) {
         if !self.edges.contains_key(&edge) && !self.has_room(reporter) {
@@ -124,11 +200,14 @@ impl TrafficHistory {
             Box::new(Rings { reporter, ..Rings::default() })
         });
         rings.fine.spread(now, covers, FINE_STEP, |step, part, parts| step.add(&tally.part(part, parts)));
-        rings.coarse.spread(now, covers, STEP, |(calls, failed), part, parts| {
-            let part = tally.part(part, parts);
-            *calls = calls.saturating_add(part.count);
-            *failed = failed.saturating_add(part.failed);
-        });
+        rings.coarse.spread(now, covers, STEP, |step, part, parts| step.add(&tally.part(part, parts)));
+
+        if let answered @ 1.. = tally.count.saturating_sub(tally.failed) {
+            rings.is_denied = Some(tally.all_denied() > answered / 2);
+        }
+        if tally.all_denied() > 0 {
+            self.denied_in = Some(number(now, FINE_STEP));
+        }
     }
 
     fn has_room(&self, reporter: &str) -> bool {
@@ -181,10 +260,10 @@ impl TrafficHistory {
         }
     }
 
-    /// Removes the edges without a call in the last 15 minutes.
+    /// Removes the edges without a call in their long history.
     pub(super) fn remove_expired(&mut self, now: Duration) {
         let step = number(now, STEP);
-        let expired = self.edges.iter().filter(|(_, rings)| rings.coarse.last + (STEPS as u64) < step);
+        let expired = self.edges.iter().filter(|(_, rings)| rings.coarse.last + LENGTH as u64 <= step);
         let expired: Vec<Edge> = expired.map(|(edge, _)| edge.clone()).collect();
         for edge in &expired {
             self.remove(edge);
@@ -198,8 +277,8 @@ impl TrafficHistory {
     /// calls or with an unidentified caller.
     pub(super) fn latest_call_counts(&self, now: Duration) -> impl Iterator<Item = (&Edge, u64)> {
         let step = number(now, STEP);
-        let count = move |rings: &Rings| {
-            (step.saturating_sub(2)..step).filter_map(|step| Some(u64::from(rings.coarse.at(step)?.0))).sum()
+        let count = move |rings: &Rings<LENGTH>| {
+            (step.saturating_sub(2)..step).filter_map(|step| Some(u64::from(rings.coarse.at(step)?.count))).sum()
         };
         self.edges
             .iter()
@@ -207,27 +286,43 @@ impl TrafficHistory {
             .filter(|(edge, count)| *count > 0 && !edge.source.is_empty())
     }
 
-    /// Returns the edges that `is_wanted` selects and that had a call in the last 15 minutes. Removes older edges.
+    /// Returns how each edge's destination has last treated its calls. Empty if no call was denied lately.
+    pub(super) fn access(&self, now: Duration) -> Vec<EdgeAccess<'_>> {
+        if self.denied_in.is_none_or(|step| step + number(DENIALS_COUNTED_FOR, FINE_STEP) < number(now, FINE_STEP)) {
+            return Vec::new();
+        }
+        let judged = self.edges.iter().filter_map(|(edge, rings)| {
+            let denied_lately = rings.sum_of_last(now, DENIALS_COUNTED_FOR).all_denied();
+            Some(EdgeAccess { edge, is_denied: rings.is_denied?, denied_lately })
+        });
+        judged.collect()
+    }
+
+    /// Returns the edges that `is_wanted` selects and that have a call in their long history. Removes older edges.
     pub(super) fn recent(
         &mut self,
         now: Duration,
         is_wanted: impl Fn(&Edge) -> bool,
-        with_history: bool,
+        lookback: &Lookback,
     ) -> Vec<Observed> {
-        let fine = number(now, FINE_STEP);
-        let coarse = number(now, STEP);
         self.remove_expired(now);
-        let wanted = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
-        let observed = |(edge, rings): (&Edge, &Rings)| {
-            let mut present = CallCounts::default();
-            let steps = (LATE_STEPS..LATE_STEPS + PRESENT_STEPS).filter_map(|back| fine.checked_sub(back));
-            steps.filter_map(|step| rings.fine.at(step)).for_each(|step| present.add(step));
-            let step = |back| coarse.checked_sub(back).and_then(|step| rings.coarse.at(step).copied());
-            let earlier = if with_history { STEPS as u64 } else { 0 };
-            let steps = (1..=earlier).rev().map(|back| step(back).unwrap_or_default()).collect();
-            Observed { edge: edge.clone(), present, steps }
+        let observed = |edge: &Edge, rings: &Rings<LENGTH>| {
+            let present = match lookback {
+                Lookback::Last(time) => rings.sum_of_last(now, *time),
+                _ => rings.sum(now, LATE_STEPS..LATE_STEPS + PRESENT_STEPS),
+            };
+            let mut observed = Observed { edge: edge.clone(), present, ..Observed::default() };
+            let Lookback::History { durations_of } = lookback else { return observed };
+
+            let step = |back| number(now, STEP).checked_sub(back).and_then(|step| rings.coarse.at(step).copied());
+            let steps = (1..=STEPS as u64).rev().map(|back| step(back).unwrap_or_default());
+            observed.steps = steps.clone().map(|step| (step.count, step.failed)).collect();
+            if durations_of.as_deref() == Some(&*edge.service) {
+                observed.step_durations = steps.map(|step| step.histogram()).collect();
+            }
+            observed
         };
-        wanted.map(|(edge, rings)| observed((edge, rings))).collect()
+        self.edges.iter().filter(|(edge, _)| is_wanted(edge)).map(|(edge, rings)| observed(edge, rings)).collect()
     }
 }
 
@@ -236,6 +331,7 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const HISTORY: Lookback = Lookback::History { durations_of: None };
 
     fn edge(source: usize) -> Edge {
         Edge { source: source.to_string().into(), ..Edge::default() }
@@ -248,11 +344,11 @@ mod tests {
     #[test]
     fn steady_rate_is_independent_of_the_report_interval() {
         for interval in [2, 10] {
-            let mut history = TrafficHistory::default();
+            let mut history = TrafficHistory::<EDGE_STEPS>::default();
             for report in 1..=200 / interval {
                 history.add("a", SECOND * interval * report, SECOND * interval, edge(1), &calls(50 * interval));
             }
-            let observed = history.recent(SECOND * 201, |_| true, true);
+            let observed = history.recent(SECOND * 201, |_| true, &HISTORY);
             let [seen] = &observed[..] else { unreachable!("one edge") };
             assert!((400..=600).contains(&seen.present.count), "{interval}: {}", seen.present.count);
             assert_eq!(seen.steps.len(), STEPS);
@@ -263,17 +359,38 @@ mod tests {
     }
 
     #[test]
+    fn long_history_keeps_the_durations_of_few_calls_and_of_millions() {
+        for (reports, calls) in [(1, 100), (100, 100_000)] {
+            let mut history = TrafficHistory::<EDGE_STEPS>::default();
+            let mut counts = CallCounts { count: calls, ..CallCounts::default() };
+            counts.durations[3] = calls / 100 * 98;
+            counts.durations[10] = calls / 100 * 2;
+            for _ in 0..reports {
+                history.add("a", SECOND, SECOND, Edge { service: "shop/a".into(), ..edge(1) }, &counts);
+            }
+            let mut durations = |service: &str| {
+                let lookback = Lookback::History { durations_of: Some(service.to_owned()) };
+                history.recent(STEP, |_| true, &lookback).remove(0).step_durations.pop()
+            };
+            assert_eq!(durations("shop/b"), None);
+            let kept = CallCounts { durations: durations("shop/a").expect("asked for"), ..CallCounts::default() };
+            let p99 = kept.quantile(0.99).expect("calls");
+            assert!((700.0..=800.0).contains(&p99), "{calls}: {p99}");
+        }
+    }
+
+    #[test]
     fn old_calls_are_forgotten() {
-        let mut history = TrafficHistory::default();
+        let mut history = TrafficHistory::<EDGE_STEPS>::default();
         history.add("a", SECOND, SECOND, edge(1), &calls(10));
-        let later = history.recent(SECOND * 60, |_| true, true);
+        let later = history.recent(SECOND * 60, |_| true, &HISTORY);
         assert_eq!((later[0].present, later[0].steps[STEPS - 6]), (CallCounts::default(), (10, 1)));
-        assert!(history.recent(SECOND * 60 * 16, |_| true, true).is_empty());
+        assert!(history.recent(SECOND * 60 * 16, |_| true, &HISTORY).is_empty());
     }
 
     #[test]
     fn least_recently_active_edges_are_evicted() {
-        let mut history = TrafficHistory::default();
+        let mut history = TrafficHistory::<EDGE_STEPS>::default();
         for source in 0..EDGES_MAX + 100 {
             let now = SECOND * u32::try_from(source / 100).expect("small");
             history.add(&format!("reporter {}", source % 100), now, SECOND, edge(source), &calls(1));
@@ -284,24 +401,26 @@ mod tests {
 
     #[test]
     fn one_reporter_does_not_fill_the_table() {
-        let mut history = TrafficHistory::default();
+        let mut history = TrafficHistory::<EDGE_STEPS>::default();
         (0..EDGES_MAX).for_each(|source| history.add("a", SECOND, SECOND, edge(source), &calls(1)));
         assert_eq!(history.edges.len(), EDGES_PER_REPORTER_MAX);
-        assert!(history.recent(SECOND * 60 * 16, |_| true, false).is_empty() && history.reporters.is_empty());
+        assert!(
+            history.recent(SECOND * 60 * 16, |_| true, &Lookback::Present).is_empty() && history.reporters.is_empty()
+        );
     }
 
     #[test]
     fn report_covering_a_long_interval_is_spread_over_it() {
-        let mut history = TrafficHistory::default();
+        let mut history = TrafficHistory::<EDGE_STEPS>::default();
         history.add("a", SECOND * 1_000, SECOND * 600, edge(1), &calls(6_000));
-        let seen = history.recent(SECOND * 1_004, |_| true, true);
+        let seen = history.recent(SECOND * 1_004, |_| true, &HISTORY);
         assert!((80..=120).contains(&seen[0].present.count), "{}", seen[0].present.count);
         assert!(seen[0].steps.iter().all(|(calls, _)| *calls <= 101));
     }
 
     #[test]
     fn a_reporters_idle_edges_give_way_to_its_new_ones() {
-        let mut history = TrafficHistory::default();
+        let mut history = TrafficHistory::<EDGE_STEPS>::default();
         history.add("b", SECOND, SECOND, edge(0), &calls(1));
         for source in 1..3 * EDGES_PER_REPORTER_MAX {
             let now = SECOND * u32::try_from(source / 10).expect("small");
@@ -316,7 +435,7 @@ mod tests {
     #[test]
     fn busy_edges_are_not_evicted_for_a_new_one() {
         for (reporter, limit) in [("", EDGES_MAX), ("a", EDGES_PER_REPORTER_MAX)] {
-            let mut history = TrafficHistory::default();
+            let mut history = TrafficHistory::<EDGE_STEPS>::default();
             (0..limit).for_each(|source| history.add(reporter, SECOND, SECOND, edge(source), &calls(1)));
             history.add(reporter, EVICTABLE_AFTER, SECOND, edge(limit), &calls(1));
             assert!(history.edges.len() == limit && !history.edges.contains_key(&edge(limit)));

@@ -81,6 +81,7 @@ pub async fn calls_by_cluster(server: &Uri, service: &ServiceName, hours: u32) -
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a float saturates")]
         history: rates.iter().map(|rate| (rate * step).round() as u32).collect(),
         name,
+        ..Part::default()
     };
     let mut parts: Vec<Part> = all.into_iter().map(part).collect();
     parts.sort_by(|one, other| other.per_second.total_cmp(&one.per_second));

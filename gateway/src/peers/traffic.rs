@@ -30,12 +30,12 @@ use isthmus_wire::observe::diagnosis_client::DiagnosisClient;
 use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
 use isthmus_wire::observe::{
-    AttachedSidecars, Document, DryRun, DryRunResult, History, LogRequest, Logging, MoveList, MovesRequest,
+    AttachedSidecars, Document, DryRun, DryRunResult, Durations, History, LogRequest, Logging, MoveList, MovesRequest,
     OverloadList, OverloadsRequest, RecentCalls, RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest,
     Watched,
 };
 use isthmus_wire::overload;
-use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, encode_calls};
+use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, decode_counts, encode_calls, encode_counts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::live::{Live, Observed, STEPS};
+use crate::live::{Live, Lookback, Observed, STEPS};
 use crate::sidecars::{SidecarTracker, own_proxies};
 
 /// The timeout of one gateway's answer, so that a slow gateway does not delay the others.
@@ -72,15 +72,39 @@ pub struct TrafficService {
 }
 
 /// Returns the calls that a gateway of cluster `asking` may see.
-async fn visible_calls(live: &Live, may_see_all: bool, asking: &str, with_history: bool) -> RecentCalls {
+async fn visible_calls(live: &Live, may_see_all: bool, asking: &str, lookback: &Lookback) -> RecentCalls {
     let has_end_there = |edge: &Edge| *edge.source_cluster == *asking || *edge.cluster == *asking;
-    let observed = live.look(|edge| may_see_all || has_end_there(edge), with_history).await;
-    let history = observed.into_iter().map(|Observed { edge, present, steps }| History {
-        calls: Some(encode_calls(&edge, &present)),
-        counts: steps.iter().map(|(calls, _)| *calls).collect(),
-        failed: steps.iter().map(|(_, failed)| *failed).collect(),
-    });
-    RecentCalls { history: history.collect() }
+    let mut recent = RecentCalls::default();
+    for observed in live.look(|edge| may_see_all || has_end_there(edge), lookback).await {
+        let Observed { edge, present, steps, step_durations } = observed;
+        let list = if edge.is_operation() { &mut recent.operations } else { &mut recent.history };
+        list.push(History {
+            calls: Some(encode_calls(&edge, &present)),
+            counts: steps.iter().map(|(calls, _)| *calls).collect(),
+            failed: steps.iter().map(|(_, failed)| *failed).collect(),
+            durations: step_durations.iter().map(|counts| Durations { counts: encode_counts(counts) }).collect(),
+        });
+    }
+    recent
+}
+
+fn encode_lookback(lookback: &Lookback) -> RecentRequest {
+    let none = RecentRequest::default();
+    match lookback {
+        Lookback::Present => none,
+        Lookback::History { durations_of } => {
+            RecentRequest { with_history: true, durations_of: durations_of.clone().unwrap_or_default(), ..none }
+        }
+        Lookback::Last(time) => RecentRequest { last_seconds: time.as_secs().try_into().unwrap_or(u32::MAX), ..none },
+    }
+}
+
+fn decode_lookback(RecentRequest { with_history, durations_of, last_seconds }: RecentRequest) -> Lookback {
+    match last_seconds {
+        0 if with_history => Lookback::History { durations_of: Some(durations_of).filter(|name| !name.is_empty()) },
+        0 => Lookback::Present,
+        seconds => Lookback::Last(Duration::from_secs(seconds.into())),
+    }
 }
 
 fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
@@ -107,8 +131,8 @@ impl Traffic for TrafficService {
         let caller = caller::calling_gateway(&request)?;
         let cluster = caller.cluster();
         let hears_all = *cluster == self.own.0 || self.registry.borrow().is_administrator(cluster);
-        let with_history = request.get_ref().with_history;
-        Ok(Response::new(visible_calls(&self.live, hears_all, cluster.as_str(), with_history).await))
+        let lookback = decode_lookback(request.get_ref().clone());
+        Ok(Response::new(visible_calls(&self.live, hears_all, cluster.as_str(), &lookback).await))
     }
 
     async fn sidecars(&self, request: Request<SidecarsRequest>) -> Result<Response<AttachedSidecars>, Status> {
@@ -254,11 +278,18 @@ impl OtherGateways {
         collected
     }
 
-    /// Returns the recent calls that the other gateways report.
-    pub async fn recent_calls(&self, with_history: bool) -> PeerResponses<Observed> {
+    /// Returns the recent calls that the other gateways report, of the clusters that `is_wanted` selects. For
+    /// [`Lookback::Last`], gateways that count as down are skipped: it serves the commands that an outage must not slow.
+    pub async fn recent_calls(
+        &self,
+        lookback: &Lookback,
+        is_wanted: impl Fn(&ClusterName) -> bool,
+    ) -> PeerResponses<Observed> {
         let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
-            let answer = client.recent(RecentRequest { with_history }).await.ok()?.into_inner();
-            let history = answer.history.into_iter().take(CALLS_PER_GATEWAY_MAX);
+            let answer = client.recent(encode_lookback(lookback)).await.ok()?.into_inner();
+            let history = [answer.history, answer.operations]
+                .into_iter()
+                .flat_map(|all| all.into_iter().take(CALLS_PER_GATEWAY_MAX));
             Some(history.filter_map(|history| read(history, cluster.as_str())).collect())
         };
         let registry = self.handle.registry().borrow().clone();
@@ -266,11 +297,15 @@ impl OtherGateways {
         let has_calls = |id| {
             peers.get(&id).is_some_and(|peer| peer.is_outdated() || peer.activity.is_some_and(|its| its.has_calls))
         };
+        let is_skipped =
+            |id| matches!(lookback, Lookback::Last(_)) && peers.get(&id).is_some_and(|peer| peer.reach == Reach::Down);
         let is_asked = |id, cluster: &_| {
-            *cluster == self.cluster
-                || (!registry.is_untrusted(cluster) && (peers.len() <= QUERY_ALL_GATEWAYS_MAX || has_calls(id)))
+            let may_know = *cluster == self.cluster
+                || (!registry.is_untrusted(cluster) && (peers.len() <= QUERY_ALL_GATEWAYS_MAX || has_calls(id)));
+            may_know && is_wanted(cluster) && !is_skipped(id)
         };
         let mut collected = self.query_gateways(is_asked, question).await;
+        collected.entries.sort_by_key(|observed| observed.edge.is_operation());
         collected.entries.truncate(CALLS_MAX);
         collected
     }
@@ -359,14 +394,15 @@ impl OtherGateways {
 
 /// Decodes calls that a gateway of `cluster` reported. Accepts only calls that the cluster's data planes made, or
 /// received from clients without an identity.
-fn read(History { calls, counts, failed }: History, cluster: &str) -> Option<Observed> {
+fn read(History { calls, counts, failed, durations }: History, cluster: &str) -> Option<Observed> {
     let (edge, present) = decode_calls(&calls?).ok()?;
     let reporter = if edge.source.is_empty() { &edge.cluster } else { &edge.source_cluster };
     if **reporter != *cluster {
         return None;
     }
     let steps = counts.into_iter().zip(failed).take(STEPS).collect();
-    Some(Observed { edge, present, steps })
+    let step_durations = durations.iter().take(STEPS).map(|step| decode_counts(&step.counts)).collect();
+    Some(Observed { edge, present, steps, step_durations })
 }
 
 #[cfg(test)]
@@ -389,9 +425,12 @@ mod tests {
         let live = Live::default();
         let calls = ["own", "west", "east"].map(|cluster| edge("shop/web", "own", cluster));
         let calls = calls.map(|edge| (edge, CallCounts { count: 1, ..CallCounts::default() }));
-        live.record_calls("a", Duration::from_secs(1), calls);
+        let operations = calls.clone().map(|(edge, counts)| (Edge { route: "shop/a#0".into(), ..edge }, counts));
+        live.record_calls("a", Duration::from_secs(1), calls.into_iter().chain(operations));
+        tokio::time::advance(Duration::from_secs(5)).await;
         for (asking, hears_all, expected) in [("own", true, 3), ("west", false, 1), ("north", false, 0)] {
-            assert_eq!(visible_calls(&live, hears_all, asking, true).await.history.len(), expected, "{asking}");
+            let visible = visible_calls(&live, hears_all, asking, &Lookback::Present).await;
+            assert_eq!([visible.history.len(), visible.operations.len()], [expected; 2], "{asking}");
         }
     }
 

@@ -5,6 +5,7 @@ mod availability;
 mod certificates;
 mod clusters;
 mod declaration;
+mod denials;
 mod exports;
 mod exposure;
 mod fences;
@@ -52,6 +53,7 @@ pub(crate) use routes::route_object;
 use super::{AdminState, ReplicasReader};
 use crate::expiry::HeldCertificates;
 use crate::fetch::problems::FetchProblem;
+use crate::live::UnevenDenial;
 use crate::paths::PathReport;
 use crate::probe::unchecked_instances;
 use crate::vips::BoundListeners;
@@ -81,6 +83,8 @@ pub(crate) struct GatewaySnapshot {
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
     empty_services: Vec<ServiceName>,
+    /// Clusters that deny calls which another cluster would serve.
+    uneven_denials: BTreeSet<UnevenDenial>,
     paths: Arc<PathReport>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
@@ -111,6 +115,7 @@ impl AdminState {
         GatewaySnapshot {
             config: self.config.clone(),
             empty_services: self.empty_services.still_without_instances(&snapshot),
+            uneven_denials: self.live.uneven_denials(&snapshot),
             snapshot,
             registry: self.registry.borrow().clone(),
             status: self.status.borrow().clone(),
@@ -173,6 +178,7 @@ impl GatewaySnapshot {
             survives: self.fault_tolerance().describe(),
             losses: None,
             ongoing: None,
+            denied: Vec::new(),
             services_stale_for_ms: self.millis_since(self.source.stale_since.map(Into::into)),
             vips: self.vips(),
             issuance: self.issuance_status(),
@@ -266,6 +272,7 @@ impl GatewaySnapshot {
             .chain(ports::port_problems(self.exhausted_ports, &self.sidecars_without_ports))
             .chain(self.missing_addresses())
             .chain(empty)
+            .chain(self.uneven_denials.iter().map(denials::denial_problem))
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {
             let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");

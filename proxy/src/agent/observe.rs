@@ -9,7 +9,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::comparison::{decode_reports, encode_reports};
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
-use isthmus_wire::telemetry::{decode_settings, encode_calls};
+use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_settings, encode_calls};
 use isthmus_wire::{overload, skip_notices};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -127,6 +127,8 @@ async fn send_reports(
                 let (covers, calls) = metrics.pairs.take_calls();
                 let covers = u64::try_from(covers.as_millis()).unwrap_or(u64::MAX);
                 let calls = calls.iter().map(|(edge, tally)| encode_calls(edge, tally)).collect();
+                let operations = metrics.operations.take_calls();
+                let operations = operations.iter().take(CALLS_PER_REPORT_MAX).map(|(edge, tally)| encode_calls(edge, tally)).collect();
                 reported = Instant::now();
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
                 let comparisons = encode_reports(&comparisons.take_reports());
@@ -135,7 +137,7 @@ async fn send_reports(
                 let skipped = metrics.skip_notices.take().into_iter().map(skip_notices::encode).collect();
                 let overloads = overload::encode(&metrics.overloads.reports());
                 let unknown_key_issuers = metrics.unknown_keys.take().into_iter().collect();
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, ports_exhausted, skipped, overloads, unknown_key_issuers, ..Report::default() };
+                let report = Report { calls, operations, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, ports_exhausted, skipped, overloads, unknown_key_issuers, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

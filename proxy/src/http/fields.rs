@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, uri};
 use isthmus_model::decision::overload::Criticality;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::http::Scheme;
@@ -17,6 +17,8 @@ pub const CLIENT_CERTIFICATE: HeaderName = HeaderName::from_static("x-forwarded-
 const OUTCOME: HeaderName = HeaderName::from_static("x-isthmus-outcome");
 /// The reason for the outcome, for the operator on the caller's side.
 const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
+/// Marks a response with which an authorizer or a plug-in denies a request. The client gets that response as it is.
+const DENIAL: HeaderName = HeaderName::from_static("x-isthmus-denial");
 /// See [`PeerFields`].
 const AUTHORITY: HeaderName = HeaderName::from_static("x-isthmus-authority");
 const METHOD: HeaderName = HeaderName::from_static("x-isthmus-method");
@@ -108,6 +110,22 @@ pub fn take_delivery_status(headers: &mut HeaderMap) -> Option<(DeliveryStatus, 
     let outcome = if is_closed { DeliveryStatus::Closed } else { outcome };
     let reason = headers.remove(REASON).and_then(|reason| reason.to_str().ok().map(str::to_owned));
     Some((outcome, reason.unwrap_or_else(|| "no reason given".to_owned())))
+}
+
+/// The extension of a response that the other data plane has marked as its own denial.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerDenial;
+
+/// Marks a response to another data plane as a denial by the mesh, and not by the application.
+pub(crate) fn set_denial(headers: &mut HeaderMap) {
+    headers.insert(DENIAL, HeaderValue::from_static("true"));
+}
+
+/// Replaces the header of [`set_denial`] with [`PeerDenial`].
+pub(crate) fn take_denial<B>(response: &mut Response<B>) {
+    if response.status() != StatusCode::OK && response.headers_mut().remove(DENIAL).is_some() {
+        response.extensions_mut().insert(PeerDenial);
+    }
 }
 
 /// A request's standing at an overloaded instance.

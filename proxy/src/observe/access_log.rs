@@ -201,6 +201,7 @@ mod tests {
             upstream: Some(([10, 0, 0, 7], 15006).into()),
             port: 9080,
             attempts: 2,
+            route: None,
             reason: None,
             audited: None,
             trace: None,
@@ -287,6 +288,28 @@ mod tests {
             lines[0][25..],
             *"] \"GET /api/v1?token=secret HTTP/1.1\" 503 UH no_instance - \"-\" 5 70 12 - \"-\" \"a\\\"b\\\\c\\u0009d\" \"-\" \
               \"reviews:9080\" \"10.0.0.7:15006\" outbound|9080||reviews.shop.svc.cluster.local - - 10.0.0.9 - -"
+        );
+    }
+
+    #[test]
+    fn default_log_has_grpc_server_errors_with_their_status_and_route() {
+        let log = log();
+        let pair = pair();
+        let details = Details { route: Some("shop/reviews#0".into()), ..details() };
+        let logged = |format, status| {
+            let outcome = PairOutcome { code: 200, grpc_status: Some(status), flag: NONE };
+            let ended = CompletedCall { pair: &pair, outcome, took: Duration::ZERO, lengths: [0, 0] };
+            log.log_call(&TelemetrySettings { format, ..TelemetrySettings::default() }, &details, &ended);
+            taken(&log).concat()
+        };
+        assert_eq!([0, 5].map(|status| logged(AccessLogFormat::Json, status)), ["", ""]);
+        let line: serde_json::Value = serde_json::from_str(&logged(AccessLogFormat::Json, 13)).expect("JSON");
+        assert!(line["grpc_status"] == "INTERNAL" && line["grpc_status_number"] == 13, "{line}");
+        assert_eq!(line["route_name"], "shop/reviews#0");
+        let text = logged(AccessLogFormat::Text, 13);
+        assert!(
+            text.contains(" 200 - via_upstream{grpc_status=INTERNAL} - ") && text.ends_with(" - shop/reviews#0"),
+            "{text}"
         );
     }
 

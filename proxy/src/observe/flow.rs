@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName};
 use http_body::Frame;
 use tokio::time::Instant;
 
+use super::operations::{MethodEvidence, OperationCall};
 use super::pairs::{Pair, PairOutcome, ReporterSide};
 use super::telemetry::{CompletedCall, Details, TelemetrySinks};
 
@@ -22,11 +23,17 @@ pub(crate) const BROKEN: &str = "UC";
 pub(crate) const TIMED_OUT: &str = "UT";
 /// The response flag of requests that a policy or an external authorizer denies.
 pub(crate) const DENIED: &str = "UAEX";
+/// Envoy's flag for a request that exceeds a rate limit.
+pub(crate) const RATE_LIMITED: &str = "RL";
 /// The gRPC status of a call whose client disconnected.
 pub(crate) const GRPC_CANCELLED: u8 = 1;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// The status that gRPC clients assume for a response without one: `UNKNOWN`.
 const GRPC_UNKNOWN: u8 = 2;
+const GRPC_PERMISSION_DENIED: u8 = 7;
+const GRPC_UNIMPLEMENTED: u8 = 12;
+const GRPC_INTERNAL: u8 = 13;
+const GRPC_UNAVAILABLE: u8 = 14;
+pub(super) const GRPC_UNAUTHENTICATED: u8 = 16;
 
 /// The length of a request's body.
 #[derive(Clone)]
@@ -51,6 +58,19 @@ pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
     headers.get(GRPC_STATUS)?.to_str().ok()?.parse().ok().filter(|status| *status <= 16)
 }
 
+/// Returns the status that a gRPC client reports for a response without one (gRPC's `http-grpc-status-mapping.md`).
+fn assumed_grpc_status(outcome: &PairOutcome) -> u8 {
+    match (outcome.code, outcome.flag) {
+        (_, CLIENT_LEFT) => GRPC_CANCELLED,
+        (400, _) => GRPC_INTERNAL,
+        (401, _) => GRPC_UNAUTHENTICATED,
+        (403, _) | (200, DENIED) => GRPC_PERMISSION_DENIED,
+        (404, _) => GRPC_UNIMPLEMENTED,
+        (429 | 502..=504, _) => GRPC_UNAVAILABLE,
+        _ => GRPC_UNKNOWN,
+    }
+}
+
 /// A request in flight. It is counted when this value is dropped together with the response's body.
 pub(crate) struct RequestFlow {
     pub(crate) pair: Arc<Pair>,
@@ -63,6 +83,10 @@ pub(crate) struct RequestFlow {
     pub(crate) is_whole: bool,
     /// The details for the access log and traces; `None` if the request can appear in neither.
     pub(crate) details: Option<Details>,
+    /// The route and the gRPC method; `None` if the request has neither.
+    pub(crate) operation: Option<OperationCall>,
+    /// Whether the response is one of gRPC, and comes from the application.
+    pub(crate) is_from_grpc_server: bool,
 }
 
 impl RequestFlow {
@@ -75,22 +99,36 @@ impl RequestFlow {
             self.outcome.grpc_status = grpc_status(trailers);
         }
     }
+
+    /// Judges by the response whether the server has the called method. Servers refuse callers before they look for it.
+    fn method_evidence(&self) -> MethodEvidence {
+        match self.outcome.grpc_status.filter(|_| self.outcome.flag == NONE) {
+            _ if !self.is_from_grpc_server => MethodEvidence::None,
+            Some(GRPC_UNIMPLEMENTED | GRPC_PERMISSION_DENIED | GRPC_UNAUTHENTICATED) => MethodEvidence::None,
+            Some(0) => MethodEvidence::Served,
+            _ if self.sent > 0 => MethodEvidence::Served,
+            Some(_) => MethodEvidence::Failed,
+            None => MethodEvidence::None,
+        }
+    }
 }
 
 impl Drop for RequestFlow {
     fn drop(&mut self) {
-        let has_client_left = !self.is_whole && self.outcome.flag == NONE;
-        if has_client_left {
+        let evidence = self.method_evidence();
+        if !self.is_whole && self.outcome.flag == NONE {
             self.outcome.flag = CLIENT_LEFT;
         }
-        if self.is_grpc {
-            let status = if has_client_left { GRPC_CANCELLED } else { GRPC_UNKNOWN };
-            self.outcome.grpc_status.get_or_insert(status);
+        if self.is_grpc && self.outcome.grpc_status.is_none() {
+            self.outcome.grpc_status = Some(assumed_grpc_status(&self.outcome));
         }
         let now = Instant::now();
         let lengths = [self.received.get(), self.sent];
         let took = now.saturating_duration_since(self.started);
-        self.pair.count_request(now, took, self.outcome, lengths);
+        let bucket = self.pair.count_request(now, took, self.outcome, lengths);
+        if let Some(operation) = &self.operation {
+            operation.count(&self.pair, evidence, self.outcome, bucket, now);
+        }
         if let Some(details) = &self.details {
             details
                 .telemetry

@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use table::Pairs;
 use tokio::time::Instant;
 
+use super::operations::ServiceOperations;
 use super::peer::WorkloadNames;
 
 /// The most pairs at a sidecar. Each takes about 1 kB.
@@ -60,6 +61,16 @@ pub(crate) enum CalledDestination {
 }
 
 impl CalledDestination {
+    /// Returns `namespace/name` or the external host; empty if it is unknown.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            Self::Service(service) => service.to_string(),
+            Self::External(host) => host.to_string(),
+            Self::Passthrough => PASSTHROUGH.to_owned(),
+            Self::Unknown => String::new(),
+        }
+    }
+
     /// Returns the host as Istio names it, if it is known.
     pub(crate) fn host(&self) -> Option<Cow<'_, str>> {
         match self {
@@ -163,6 +174,24 @@ pub(crate) struct PairOutcome {
     pub(crate) flag: &'static str,
 }
 
+/// Counts by outcome. Beyond [`OUTCOMES_MAX`], outcomes are counted by status class.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OutcomeCounts(pub(crate) Vec<(PairOutcome, u64)>);
+
+impl OutcomeCounts {
+    pub(super) fn count(&mut self, mut outcome: PairOutcome) {
+        let is_full = self.0.len() >= OUTCOMES_MAX;
+        if is_full && !self.0.iter().any(|(known, _)| *known == outcome) {
+            let grpc_status = outcome.grpc_status.map(|status| if status == 0 { 0 } else { 2 });
+            outcome = PairOutcome { code: outcome.code / 100 * 100, grpc_status, flag: super::flow::NONE };
+        }
+        match self.0.iter_mut().find(|(known, _)| *known == outcome) {
+            Some((_, count)) => *count += 1,
+            None => self.0.push((outcome, 1)),
+        }
+    }
+}
+
 /// A pair of workloads and its counts.
 #[derive(Debug)]
 pub(crate) struct Pair {
@@ -172,19 +201,21 @@ pub(crate) struct Pair {
     pub(crate) bytes: [AtomicU64; 2],
     /// The port of the pair's first logged call, and the access log fields that were cached for it.
     pub(crate) line: OnceLock<(u16, Box<str>)>,
+    /// The routes and gRPC methods of the service, from the first call that has one. They live as long as its pairs.
+    pub(super) operations: OnceLock<Arc<ServiceOperations>>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct PairCounts {
     /// The number of finished requests or connections, by outcome.
-    pub(crate) outcomes: Vec<(PairOutcome, u64)>,
+    pub(crate) outcomes: OutcomeCounts,
     /// Connections that began.
     pub(crate) opened: u64,
     pub(crate) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
     /// Body lengths: of requests, and of responses.
     pub(crate) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
-    /// The counts already reported to the gateway.
-    pub(crate) reported: CallCounts,
+    /// The counts since the last report to the gateway.
+    pub(crate) unreported: CallCounts,
     last: Instant,
     /// Whether the service was deleted after the last traffic.
     is_service_deleted: bool,
@@ -220,41 +251,52 @@ impl<const BOUNDS: usize> AddAssign for Distribution<BOUNDS> {
 impl<const BOUNDS: usize> Distribution<BOUNDS> {
     const EMPTY: Self = Self { within: [0; BOUNDS], above: 0, sum: 0.0, exemplar: None };
 
-    fn add(&mut self, bounds: &[f64; BOUNDS], value: f64) {
+    /// Counts a value, and returns the number of its bucket.
+    fn add(&mut self, bounds: &[f64; BOUNDS], value: f64) -> usize {
         let place = bounds.iter().position(|bound| value <= *bound);
         *place.map_or(&mut self.above, |place| &mut self.within[place]) += 1;
         self.sum += value;
+        place.unwrap_or(BOUNDS)
     }
 }
 
 impl Pair {
     fn new(key: PairKey) -> Self {
         let counts = PairCounts {
-            outcomes: Vec::new(),
+            outcomes: OutcomeCounts::default(),
             opened: 0,
             milliseconds: Distribution::EMPTY,
             lengths: [const { Distribution::EMPTY }; 2],
-            reported: CallCounts::default(),
+            unreported: CallCounts::default(),
             last: Instant::now(),
             is_service_deleted: false,
         };
-        Self { key, counts: Mutex::new(counts), bytes: Default::default(), line: OnceLock::new() }
+        Self {
+            key,
+            counts: Mutex::new(counts),
+            bytes: Default::default(),
+            line: OnceLock::new(),
+            operations: OnceLock::new(),
+        }
     }
 
     pub(crate) fn lock_counts(&self) -> MutexGuard<'_, PairCounts> {
         self.counts.lock()
     }
 
-    /// Counts a request that ends `now`, with the lengths of its body and of the response's.
-    pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: PairOutcome, lengths: [u64; 2]) {
+    /// Counts a request that ends `now`, with the lengths of its body and of the response's. Returns the number of
+    /// its duration's bucket.
+    pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: PairOutcome, lengths: [u64; 2]) -> usize {
         let mut counts = self.lock_counts();
         counts.note_traffic(now);
-        counts.count_outcome(outcome);
-        counts.milliseconds.add(&DURATION_BOUNDS, took.as_secs_f64() * 1e3);
+        counts.outcomes.count(outcome);
+        let bucket = counts.milliseconds.add(&DURATION_BOUNDS, took.as_secs_f64() * 1e3);
+        outcome.add_request_to(&mut counts.unreported, bucket);
         for (distribution, length) in counts.lengths.iter_mut().zip(lengths) {
             #[expect(clippy::cast_precision_loss, reason = "sums of lengths are read as floating-point numbers")]
             distribution.add(&LENGTH_BOUNDS, length as f64);
         }
+        bucket
     }
 
     /// Records a counted request's trace as the exemplar, which links a slow bucket to a trace. The slowest is kept for
@@ -273,13 +315,18 @@ impl Pair {
         let mut counts = self.lock_counts();
         counts.note_traffic(Instant::now());
         counts.opened += 1;
+        counts.unreported.count = counts.unreported.count.saturating_add(1);
     }
 
     /// Counts a connection that has ended.
     pub(crate) fn count_closed(&self, flag: &'static str) {
         let mut counts = self.lock_counts();
         counts.note_traffic(Instant::now());
-        counts.count_outcome(PairOutcome { code: 0, grpc_status: None, flag });
+        let outcome = PairOutcome { code: 0, grpc_status: None, flag };
+        counts.outcomes.count(outcome);
+        if flag != super::flow::NONE {
+            outcome.add_fault_to(&mut counts.unreported);
+        }
     }
 }
 
@@ -287,18 +334,6 @@ impl PairCounts {
     fn note_traffic(&mut self, now: Instant) {
         self.last = now;
         self.is_service_deleted = false;
-    }
-
-    fn count_outcome(&mut self, mut outcome: PairOutcome) {
-        let is_full = self.outcomes.len() >= OUTCOMES_MAX;
-        if is_full && !self.outcomes.iter().any(|(known, _)| *known == outcome) {
-            let grpc_status = outcome.grpc_status.map(|status| if status == 0 { 0 } else { 2 });
-            outcome = PairOutcome { code: outcome.code / 100 * 100, grpc_status, flag: super::flow::NONE };
-        }
-        match self.outcomes.iter_mut().find(|(known, _)| *known == outcome) {
-            Some((_, count)) => *count += 1,
-            None => self.outcomes.push((outcome, 1)),
-        }
     }
 }
 

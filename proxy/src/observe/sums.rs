@@ -1,29 +1,20 @@
 //! Call totals, which data planes report to their gateway.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::{CallCounts, Edge, PASSTHROUGH};
+use isthmus_model::rules::telemetry::{CallCounts, Denial, Edge, GRPC_SERVER_ERRORS};
 use tokio::time::Instant;
 
-use super::flow::{CLIENT_LEFT, NONE};
-use super::pairs::{CallProtocol, CalledDestination, Pair, PairCounts, PairEnd, PairOutcome, Pairs, ReporterSide};
+use super::flow::{CLIENT_LEFT, DENIED, GRPC_UNAUTHENTICATED, RATE_LIMITED};
+use super::pairs::{CallProtocol, Pair, PairEnd, PairKey, PairOutcome, Pairs, ReporterSide};
 use super::peer::GATEWAY_NAMESPACE;
 
-/// The gRPC statuses that are the server's fault: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
-/// DATA_LOSS.
-pub(super) const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
-
 impl Pairs {
-    /// Returns the time since the last report, and the calls in that time. The caller's data plane reports a call; the
-    /// destination's does only if the caller has no sidecar. Calls that did not fit in the table of pairs are left out.
+    /// Returns the time since the last report, and the calls in that time.
     pub(crate) fn take_calls(&self) -> (Duration, Vec<(Edge, CallCounts)>) {
         let before = std::mem::replace(&mut *self.last_report.lock(), Instant::now());
         let pairs = self.current();
-        let is_reported = |pair: &&Arc<Pair>| {
-            (pair.key.reporter == ReporterSide::Source || pair.key.source.id.is_none()) && !pair.key.is_unlisted()
-        };
-        let calls = pairs.iter().filter(is_reported).filter_map(|pair| {
+        let calls = pairs.iter().filter(|pair| pair.key.is_reported()).filter_map(|pair| {
             let tally = pair.take_new_counts()?;
             Some((pair.edge(), tally))
         });
@@ -32,68 +23,75 @@ impl Pairs {
 }
 
 impl Pair {
-    fn edge(&self) -> Edge {
+    pub(super) fn edge(&self) -> Edge {
         let PairEnd { cluster, names, .. } = &self.key.destination;
         Edge {
             source: self.key.source.app().into(),
             source_cluster: self.key.source.cluster.as_ref().map_or("", |cluster| cluster.as_str()).into(),
-            service: match &self.key.service {
-                CalledDestination::Service(service) => service.to_string().into(),
-                CalledDestination::External(host) => host.as_ref().into(),
-                CalledDestination::Passthrough => PASSTHROUGH.into(),
-                CalledDestination::Unknown => "".into(),
-            },
+            service: self.key.service.name().into(),
             cluster: cluster.as_ref().map_or("", |cluster| cluster.as_str()).into(),
             version: names.as_ref().and_then(|names| names.parts().nth(2)).unwrap_or_default().into(),
             is_tcp: self.key.protocol == CallProtocol::Tcp,
             is_mutual_tls: self.key.is_mutual_tls(),
+            ..Edge::default()
         }
     }
 
     /// Returns the counts since the last call, or `None` if there are none.
     fn take_new_counts(&self) -> Option<CallCounts> {
-        let mut counts = self.lock_counts();
-        let now = counts.total_counts(self.key.protocol);
-        let before = std::mem::replace(&mut counts.reported, now);
-        let mut since = CallCounts {
-            count: now.count.wrapping_sub(before.count),
-            failed: now.failed.wrapping_sub(before.failed),
-            durations: now.durations,
-        };
-        since.durations.iter_mut().zip(before.durations).for_each(|(now, before)| *now = now.wrapping_sub(before));
-        (since.count > 0).then_some(since)
+        Some(std::mem::take(&mut self.lock_counts().unreported)).filter(|counts| counts.count > 0)
     }
 }
 
-impl PairCounts {
-    /// Returns the total counts. They may wrap, as only their differences are reported.
-    #[expect(clippy::cast_possible_truncation, reason = "the numbers wrap")]
-    fn total_counts(&self, protocol: CallProtocol) -> CallCounts {
-        let ended = |wanted: fn(&PairOutcome) -> bool| {
-            self.outcomes.iter().filter(|(outcome, _)| wanted(outcome)).map(|(_, count)| count).sum::<u64>()
-        };
-        if protocol == CallProtocol::Tcp {
-            let failed = ended(|outcome| ![NONE, CLIENT_LEFT].contains(&outcome.flag));
-            return CallCounts { count: self.opened as u32, failed: failed as u32, ..CallCounts::default() };
-        }
-        let buckets = self.milliseconds.within.iter().chain([&self.milliseconds.above]);
-        let mut tally = CallCounts {
-            count: ended(|_| true) as u32,
-            failed: ended(PairOutcome::is_failure) as u32,
-            ..CallCounts::default()
-        };
-        tally.durations.iter_mut().zip(buckets).for_each(|(slot, count)| *slot = *count as u32);
-        tally
+impl PairKey {
+    /// Whether this side reports the calls to its gateway. The caller's data plane does; the destination's does only if
+    /// the caller has no sidecar. Calls that did not fit in the table of pairs are left out.
+    pub(super) fn is_reported(&self) -> bool {
+        (self.reporter == ReporterSide::Source || self.source.id.is_none()) && !self.is_unlisted()
     }
 }
 
 impl PairOutcome {
+    /// Counts a request with this outcome, whose duration is in `bucket`.
+    pub(super) fn add_request_to(&self, counts: &mut CallCounts, bucket: usize) {
+        counts.count = counts.count.saturating_add(1);
+        counts.durations[bucket] = counts.durations[bucket].saturating_add(1);
+        self.add_fault_to(counts);
+    }
+
+    /// Counts the denial or the failure, if this is one.
+    pub(super) fn add_fault_to(&self, counts: &mut CallCounts) {
+        let count = match self.denial() {
+            Some(denial) => &mut counts.denied[denial as usize],
+            None if self.is_failure() => &mut counts.failed,
+            None => return,
+        };
+        *count = count.saturating_add(1);
+    }
+
+    /// Returns the reason if the mesh denied the call. An application's own refusal has no flag.
+    fn denial(&self) -> Option<Denial> {
+        // An authorizer that does not answer may be set to cause a 5xx, which is a failure.
+        let is_server_error = self.code >= 500 || (self.code == 200 && self.has_grpc_server_error());
+        match self.flag {
+            _ if is_server_error => None,
+            RATE_LIMITED => Some(Denial::RateLimit),
+            DENIED if self.code == 401 || self.grpc_status == Some(GRPC_UNAUTHENTICATED) => Some(Denial::Token),
+            DENIED => Some(Denial::Policy),
+            _ => None,
+        }
+    }
+
     /// Whether the server's side failed. A client's disconnect is not a failure.
     fn is_failure(&self) -> bool {
         match self.grpc_status {
-            Some(status) => GRPC_SERVER_ERRORS.contains(&status),
+            Some(_) => self.has_grpc_server_error(),
             None => self.code >= 500 || (self.code == 0 && self.flag != CLIENT_LEFT),
         }
+    }
+
+    pub(super) fn has_grpc_server_error(&self) -> bool {
+        self.grpc_status.is_some_and(|status| GRPC_SERVER_ERRORS.contains(&status))
     }
 }
 
@@ -119,8 +117,34 @@ impl PairEnd {
 
 #[cfg(test)]
 mod tests {
-    use super::super::pairs::PairKey;
+    use super::super::flow::NONE;
+    use super::super::pairs::CalledDestination;
     use super::*;
+
+    #[test]
+    fn denials_of_the_mesh_are_no_failures_and_those_of_an_application_are_neither() {
+        let policy = Some(Denial::Policy);
+        for (code, grpc_status, flag, failed, denial) in [
+            (403, None, DENIED, 0, policy),
+            (302, None, DENIED, 0, policy),
+            (0, None, DENIED, 0, policy),
+            (200, Some(7), DENIED, 0, policy),
+            (429, Some(14), DENIED, 0, policy),
+            (401, None, DENIED, 0, Some(Denial::Token)),
+            (200, Some(16), DENIED, 0, Some(Denial::Token)),
+            (429, None, RATE_LIMITED, 0, Some(Denial::RateLimit)),
+            (403, None, NONE, 0, None),
+            (200, Some(7), NONE, 0, None),
+            (200, Some(13), NONE, 1, None),
+            (503, None, DENIED, 1, None),
+            (200, Some(14), DENIED, 1, None),
+        ] {
+            let outcome = PairOutcome { code, grpc_status, flag };
+            let mut counts = CallCounts::default();
+            outcome.add_request_to(&mut counts, 0);
+            assert_eq!((counts.failed, counts.denials().next()), (failed, denial), "{outcome:?}");
+        }
+    }
 
     #[test]
     fn calls_are_reported_once_and_by_one_side() {

@@ -47,6 +47,8 @@ pub(crate) struct Details {
     /// The port that was called.
     pub(crate) port: u16,
     pub(crate) attempts: u8,
+    /// The rule of a route that the request matches.
+    pub(crate) route: Option<Arc<str>>,
     /// Why the request was not served.
     pub(crate) reason: Option<Cow<'static, str>>,
     /// The `AUDIT` policy that the request matches.
@@ -73,6 +75,7 @@ impl Details {
             upstream,
             port,
             attempts: upstream.is_some().into(),
+            route: None,
             reason: None,
             audited: None,
             trace: None,
@@ -102,7 +105,7 @@ impl CompletedCall<'_> {
     /// Whether the request or connection failed. Only failures are logged by default.
     pub(super) fn has_failed(&self) -> bool {
         let PairOutcome { code, flag, .. } = self.outcome;
-        flag != NONE || (!self.is_connection() && (code == 0 || code >= 500))
+        flag != NONE || self.outcome.has_grpc_server_error() || (!self.is_connection() && (code == 0 || code >= 500))
     }
 }
 

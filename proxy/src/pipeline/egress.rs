@@ -55,6 +55,7 @@ pub(super) async fn serve_egress(
             &exchange.request,
             &head,
             &OriginalUrl { scheme: Scheme::Http, host: &host, port },
+            record,
         )?;
         let called = CalledPort { extent: Extent::Clusterset, port };
         return apply_rule(connection, matched, called, Some(destination), exchange, record).await;

@@ -110,7 +110,7 @@ pub(super) async fn serve_ingress(
         let is_known = listener.port() == scheme.default_port() || matches!(security, IngressSecurity::Gateway { .. });
         let port = if is_known { listener.port() } else { called.port };
         let called = OriginalUrl { scheme, host: &|| called.host.clone(), port };
-        evaluate_match(connection, found, &exchange.request, &head, &called)?
+        evaluate_match(connection, found, &exchange.request, &head, &called, record)?
     };
     exchange.external_host = Some(called.host.into_boxed_str());
     // The client's HTTP version says nothing about the application's.

@@ -2,18 +2,18 @@
 
 use std::borrow::Cow;
 
-use http::Response;
+use http::{Response, StatusCode};
 use http_body::Body as _;
 
-use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, RequestRecord};
+use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, RequestRecord, is_grpc};
 use super::respond::{error_response, grpc_code};
 use crate::http::Body;
-use crate::http::fields::set_peer;
+use crate::http::fields::{PeerDenial, set_denial, set_peer};
 use crate::http::idle::IdleTimer;
 use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::original_method;
 use crate::metrics::{CalledService, KnownCluster, RequestLabels, class};
-use crate::observe::flow::{CLIENT_LEFT, GRPC_CANCELLED, RequestFlow, grpc_status};
+use crate::observe::flow::{CLIENT_LEFT, DENIED, GRPC_CANCELLED, NONE, RATE_LIMITED, RequestFlow, grpc_status};
 use crate::observe::pairs::{CalledDestination, PairOutcome};
 use crate::observe::telemetry::Details;
 
@@ -84,14 +84,20 @@ impl RequestRecord {
         {
             set_peer(response.headers_mut(), own);
         }
+        let flag = error.map_or_else(|| self.flag_of(&response), |error| error.flag);
         if matches!(connection.scope, ConnectionScope::Session(..)) {
+            if error.is_none() && flag != NONE {
+                set_denial(response.headers_mut());
+            }
             let spelling = response.extensions_mut().remove();
             HeaderCase::send(spelling, response.headers_mut());
         }
-        let flag = error.map_or(self.flag, |error| error.flag);
         if self.is_connect {
             // The tunnel is counted as a connection.
             if !status.is_success() {
+                if let Some(cluster) = error.and_then(|error| error.denied_in.clone()) {
+                    self.other.cluster = Some(cluster);
+                }
                 self.connection.connection_ends(self.workload_pair(), self.other.upstream, self.port).fail(flag);
             }
             return response;
@@ -106,12 +112,28 @@ impl RequestRecord {
             }
         };
         let reason = error.map(|error| error.reason.clone());
-        let flow = self.request_flow(outcome, self.collect_details(exchange, reason));
+        let mut flow = self.request_flow(outcome, exchange, reason);
+        let is_forwarded = error.is_none() && self.other.attempts > 0;
+        flow.is_from_grpc_server = self.is_grpc && is_forwarded && outcome.code == 200 && is_grpc(response.headers());
         response.map(|body| {
-            let mut flow = flow;
             flow.is_whole = self.is_head || body.is_end_stream();
             body.counted(flow)
         })
+    }
+
+    /// Returns the flag of a response that is no [`Error`]. An extension or a route may have denied the request with it,
+    /// here or at the called data plane.
+    fn flag_of(&self, response: &Response<Body>) -> &'static str {
+        let is_own = self.other.attempts == 0;
+        let is_denied_by_peer = || response.extensions().get::<PeerDenial>().is_some();
+        match response.status() {
+            StatusCode::OK => self.flag,
+            _ if self.flag != NONE => self.flag,
+            StatusCode::TOO_MANY_REQUESTS if is_own || is_denied_by_peer() => RATE_LIMITED,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_own => DENIED,
+            _ if is_denied_by_peer() => DENIED,
+            _ => NONE,
+        }
     }
 
     /// Collects the request's details for the access log and for traces.
@@ -141,22 +163,34 @@ impl RequestRecord {
             upstream: self.other.upstream,
             port: self.port,
             attempts: self.other.attempts,
+            route: self.route.clone(),
             reason,
             audited,
             trace,
         })
     }
 
-    fn request_flow(&self, outcome: PairOutcome, details: Option<Details>) -> RequestFlow {
+    fn request_flow(
+        &self,
+        outcome: PairOutcome,
+        exchange: &mut Exchange,
+        reason: Option<Cow<'static, str>>,
+    ) -> RequestFlow {
+        let pair = self.workload_pair();
+        let target = exchange.original_target.as_deref().unwrap_or(exchange.request.uri());
+        let grpc_target = target.path_and_query().filter(|_| self.is_grpc).cloned();
+        let operation = self.connection.plane.metrics().operations.begin_call(&pair, self.route.clone(), grpc_target);
         RequestFlow {
-            pair: self.workload_pair(),
+            pair,
+            operation,
+            is_from_grpc_server: false,
             started: self.started,
             outcome,
             is_grpc: self.is_grpc,
             received: self.received.clone(),
             sent: 0,
             is_whole: false,
-            details,
+            details: self.collect_details(exchange, reason),
         }
     }
 
@@ -173,6 +207,6 @@ impl RequestRecord {
         }
         let grpc_status = self.is_grpc.then_some(GRPC_CANCELLED);
         let outcome = PairOutcome { code: 0, grpc_status, flag: CLIENT_LEFT };
-        drop(self.request_flow(outcome, self.collect_details(exchange, None)));
+        drop(self.request_flow(outcome, exchange, None));
     }
 }

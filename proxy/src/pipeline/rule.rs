@@ -27,8 +27,10 @@ pub(super) fn evaluate_match<'a, 'h>(
     request: &Request<RequestBody>,
     head: &'h MatchedHead<'h>,
     called: &OriginalUrl<'_>,
+    record: &mut RequestRecord,
 ) -> Result<MatchedAction<'a>, Error> {
     let rules::MatchedRule { rule, path: matched } = found.ok_or_else(route::no_match)?;
+    record.route.clone_from(&rule.name);
     if let Some(answer) = rule.cors.as_ref().and_then(|cors| cors::preflight_response(cors, request)) {
         return Ok(MatchedAction::Answer(Box::new(answer)));
     }

@@ -171,7 +171,8 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
 
 /// Counts a client's connection for which no upstream was opened.
 fn record_failed_open(connection: &Connection, destination: &ServiceDestination, error: Error) -> io::Error {
-    let pair = connection.plane.observer().outbound_pair(CallProtocol::Tcp, destination.called(), PairEnd::default());
+    let end = PairEnd { cluster: error.denied_in.clone(), ..PairEnd::default() };
+    let pair = connection.plane.observer().outbound_pair(CallProtocol::Tcp, destination.called(), end);
     connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
     io::Error::other(error)
 }

@@ -45,8 +45,12 @@ async fn sidecar_and_ingress_calls_fail_over_in_a_brownout_and_cli_shows_why() {
     let inside = async || call_through(&client).await;
     let outside = async || http::get(east.at(INGRESS[0]), "/").await;
     let is_shown = async |at: &Cluster| {
-        let moved = &show(at).await["moved"][0];
+        let shown = show(at).await;
+        let moved = &shown["moved"][0];
+        let far = &shown["levels"][1]["destinations"][0];
         moved["proxies"] == 2
+            && far["share_permille"].as_u64() >= Some(700)
+            && far["planned_permille"] == 0
             && moved["from"]["failed_percent"].as_u64() > Some(10)
             && moved["to"]["cluster"] == "us-west"
     };

@@ -195,6 +195,9 @@ impl HttpRoute {
 /// A routing rule: its matches, and the handling of requests that match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRule {
+    /// The rule's name in metrics and logs: `namespace/route#rule`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Arc<str>>,
     /// The rule applies if any of these matches.
     pub matches: Vec<Match>,
     /// Changes to request headers.
@@ -244,6 +247,7 @@ impl RouteRule {
     #[must_use]
     pub fn new(matches: Vec<Match>, action: RouteAction) -> Self {
         Self {
+            name: None,
             matches,
             request_headers: HeaderChange::default(),
             response_headers: HeaderChange::default(),

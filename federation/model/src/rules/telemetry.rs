@@ -6,6 +6,7 @@
 
 mod calls;
 mod expression;
+mod grpc;
 mod metrics;
 mod tracing;
 
@@ -18,8 +19,12 @@ use serde::{Deserialize, Serialize};
 use crate::name::NamespacedName;
 use crate::rules::selector::Selector;
 
-pub use calls::{CallCounts, DURATION_BOUNDS, DURATION_BUCKETS, Edge, PASSTHROUGH};
+pub use calls::{
+    CallCounts, DURATION_BOUNDS, DURATION_BUCKETS, Denial, Edge, OPERATION_LEN_MAX, OTHER_OPERATIONS, PASSTHROUGH,
+    is_operation_name,
+};
 pub use expression::{EXPRESSION_LEN_MAX, Expression, ExpressionError, RequestAttribute};
+pub use grpc::{GRPC_SERVER_ERRORS, GRPC_STATUSES, grpc_method};
 pub use metrics::{METRICS, MetricRule, REMOVED_LABELS_MAX};
 pub use tracing::{Collector, SHARE_MAX, SpanRules, TAGS_MAX, Tag, Tracing};
 
@@ -68,7 +73,7 @@ impl Telemetry {
 /// Selects the requests that are written to the access log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LogFilter {
-    /// Failed requests: a 5xx status, no response, or a response flag.
+    /// Failed requests: a 5xx status or its gRPC counterpart, no response, or a response flag.
     #[default]
     Errors,
     /// All requests.
@@ -182,6 +187,8 @@ impl TelemetrySettings {
 pub struct LoggedRequest<'a> {
     /// The status of its response; 0 if none began.
     pub code: u16,
+    /// Its gRPC status, if it is a gRPC call.
+    pub grpc_status: Option<u8>,
     /// The duration in milliseconds.
     pub milliseconds: u64,
     /// Its method.

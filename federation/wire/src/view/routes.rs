@@ -13,6 +13,7 @@ use isthmus_model::rules::http::{
     Match, NameValueMatch, PARENTS_MAX, PROCESSORS_MAX, PathMatch, PathRewrite, RateLimit, Retry, RouteAction,
     RouteBackend, RouteRule, ServiceRoute, ServiceRoutes, VIRTUAL_RULES_MAX,
 };
+use isthmus_model::rules::telemetry::is_operation_name;
 use isthmus_model::rules::text::{TextMatch, escape};
 
 use super::authorization::{authorizer, authorizer_of, network};
@@ -35,6 +36,7 @@ pub(super) fn encode(routes: &ServiceRoutes) -> Vec<control::HttpRoute> {
 fn encode_rule(rule: &RouteRule) -> control::HttpRule {
     let timeout = rule.timeout.map_or(0, millis);
     control::HttpRule {
+        name: rule.name.as_deref().unwrap_or_default().to_owned(),
         matches: rule.matches.iter().map(match_of).collect(),
         request_headers: change_of(&rule.request_headers),
         response_headers: change_of(&rule.response_headers),
@@ -223,7 +225,10 @@ fn decode_rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
         Some(http_rule::Action::Respond(response)) => RouteAction::Respond(respond(response)?),
         None => return Err(WireError::Missing { field: "services.routes.rules.action" }),
     };
+    // An invalid name costs only the rule's series, and not the routes of the service.
+    let name = Some(record.name.as_str()).filter(|name| !name.is_empty() && is_operation_name(name));
     Ok(RouteRule {
+        name: name.map(Arc::from),
         matches: record.matches.iter().map(condition).collect::<Result<_, _>>()?,
         request_headers: change("services.routes.rules.request_headers", record.request_headers.as_ref())?,
         response_headers: change("services.routes.rules.response_headers", record.response_headers.as_ref())?,

@@ -20,7 +20,7 @@ pub(crate) struct Args {
     /// The service: namespace/name, or its global host name
     #[arg(value_name = "SERVICE")]
     service: String,
-    /// The service's port; its first one by default
+    /// The service's port. By default one whose calls depart from the planned shares, or else the first
     #[arg(long)]
     port: Option<u16>,
 }
@@ -46,12 +46,16 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
         }
     }
     let rule = endpoints.rule.iter().map(|rule| format!("shares: {rule}\n"));
+    let measured = endpoints.measured_calls.map(|calls| {
+        format!("measured: calls depart from the planned shares; SHARE is that of the service's last {calls} calls\n")
+    });
     let moved = endpoints.moved.iter().map(|moved| format!("moved: {moved}\n"));
     let overloads = endpoints.overloads.iter().map(|overload| format!("overloaded: {overload}\n"));
     let names = endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"));
     let routes = endpoints.route_notes.iter().map(|note| format!("route: {}\n", printable(note)));
     let fence = endpoints.fence.iter().map(|fence| format!("fence: {fence}\n"));
-    let notes: String = rule.chain(routes).chain(moved).chain(overloads).chain(names).chain(fence).collect();
+    let notes: String =
+        rule.chain(routes).chain(measured).chain(moved).chain(overloads).chain(names).chain(fence).collect();
     format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}{}", without(&endpoints.silent_gateways))
 }
 
@@ -65,16 +69,21 @@ fn row(level: &Level, destination: &Destination) -> [String; 7] {
         Proximity::OtherRegion => "other-region",
     };
     let gateway = destination.gateway.as_ref().map(|gateway| format!("/{gateway}")).unwrap_or_default();
+    let planned = destination.planned_permille.map(|planned| format!(" (planned {})", percent(planned)));
     let identities: Vec<String> = destination.identities.iter().map(ToString::to_string).collect();
     [
         proximity.to_owned(),
-        format!("{}.{}%", destination.share_permille / 10, destination.share_permille % 10),
+        percent(destination.share_permille) + &planned.unwrap_or_default(),
         format!("{}{gateway}", destination.cluster),
         destination.address.to_string(),
         format!("{}/{}", destination.ready, destination.total),
         state(destination),
         identities.join(", "),
     ]
+}
+
+fn percent(permille: u32) -> String {
+    format!("{}.{}%", permille / 10, permille % 10)
 }
 
 fn state(destination: &Destination) -> String {

@@ -11,11 +11,12 @@ mod filter;
 pub(crate) mod grpc;
 mod manifest;
 mod parent;
+pub(super) mod rule_name;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::http::valid::{self, Invalid};
 use isthmus_model::rules::http::{
     BACKENDS_MAX, CONDITIONS_MAX, HOSTNAMES_MAX, HostError, HostPattern, HttpRoute, LIST_MAX, MATCHES_MAX, Match,
@@ -24,24 +25,25 @@ use isthmus_model::rules::http::{
 use isthmus_model::rules::text::TextMatch;
 
 use manifest::{BackendRef, MatchSpec, NamedValue, RetrySpec, RuleSpec, Spec, Timeouts, TypedValue};
+use rule_name::rule_name;
 
 use super::{FieldError, ReadOptions, label};
 use crate::problem::ProblemCause;
 
 pub(crate) use manifest::Manifest;
 
-/// Validates an HTTPRoute of `namespace`.
+/// Validates the HTTPRoute `name`.
 ///
 /// # Errors
 /// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
-    namespace: &Label,
+    name: &NamespacedName,
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<HttpRoute, FieldError> {
     let created = manifest.created();
-    read(manifest.spec, namespace, rules, warnings).map(|route| HttpRoute { created, ..route })
+    read(manifest.spec, name, rules, warnings).map(|route| HttpRoute { created, ..route })
 }
 
 fn hosts(given: &[String]) -> Result<Vec<HostPattern>, FieldError> {
@@ -52,11 +54,12 @@ fn hosts(given: &[String]) -> Result<Vec<HostPattern>, FieldError> {
 
 fn read(
     spec: Spec<RuleSpec>,
-    namespace: &Label,
+    name: &NamespacedName,
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<HttpRoute, FieldError> {
     let Spec { parent_refs, hostnames, rules: given } = spec;
+    let namespace = &name.namespace;
     at_most("spec.parentRefs", parent_refs.len(), PARENTS_MAX)?;
     at_most("spec.rules", given.len(), RULES_MAX)?;
     let mut parents = Vec::new();
@@ -65,7 +68,11 @@ fn read(
         parents.extend(parent::read(parent, namespace, rules, warnings)?);
     }
     let hostnames = hosts(&hostnames)?;
-    let given = given.into_iter().map(|spec| read_rule(spec, namespace, warnings)).collect::<Result<_, _>>()?;
+    let given = given.into_iter().enumerate().map(|(position, spec)| {
+        let name = Some(rule_name(name, spec.name.as_deref(), position));
+        read_rule(spec, namespace, warnings).map(|rule| RouteRule { name, ..rule })
+    });
+    let given = given.collect::<Result<_, _>>()?;
     let mut route = HttpRoute { parents, hostnames, rules: given, ..HttpRoute::default() };
     let first = route.parent_services().next().cloned();
     let is_all = asked == route.parents.len()

@@ -10,12 +10,13 @@ mod rule;
 
 use std::sync::Arc;
 
-use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::http::{
     CLAIMS, ConnectionRule, HostPattern, HttpRoute, PARENTS_MAX, Parent, RouteRule, VIRTUAL_RULES_MAX,
 };
 use isthmus_model::rules::tenancy::is_root;
 
+use super::http_route::rule_name::rule_name;
 use super::istio::{self, service_of};
 use super::{FieldError, ReadOptions};
 
@@ -32,10 +33,11 @@ pub(crate) const MESH: &str = "mesh";
 /// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
-    namespace: &Label,
+    name: &NamespacedName,
     options: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<HttpRoute, FieldError> {
+    let namespace = &name.namespace;
     let created = manifest.created();
     let Spec { hosts, gateways, http, tls, tcp, export_to } = manifest.spec;
     let clients = istio::export_to(&export_to.unwrap_or_default(), namespace)?;
@@ -62,7 +64,7 @@ pub(crate) fn convert(
         ));
     }
     let has_gateways = !outside.is_empty();
-    let mut rules = VirtualServiceRules::read(http, [("tls", tls), ("tcp", tcp)], &outside, namespace, warnings)?;
+    let mut rules = VirtualServiceRules::read(http, [("tls", tls), ("tcp", tcp)], &outside, name, warnings)?;
     if !outside.is_empty() && !external_hosts.is_empty() && rules.skip_egress_gateway() {
         let reason = "gateways: there is no egress gateway: sidecars follow its rules, and call the hosts from their own address";
         warnings.push(FieldError::about("gateways", reason));
@@ -117,9 +119,10 @@ impl VirtualServiceRules {
         http: Vec<HttpRule>,
         others: [(&str, Vec<ConnectionSpec>); 2],
         outside: &[&String],
-        namespace: &Label,
+        name: &NamespacedName,
         warnings: &mut Vec<FieldError>,
     ) -> Result<Self, FieldError> {
+        let namespace = &name.namespace;
         let count = http.len() + others.iter().map(|(_, specs)| specs.len()).sum::<usize>();
         if count > VIRTUAL_RULES_MAX {
             return Err(FieldError::about(
@@ -136,7 +139,10 @@ impl VirtualServiceRules {
         let connections_for = |is_selected: fn(&Clients) -> bool| {
             connections.iter().filter(|(_, clients)| is_selected(clients)).map(|(rule, _)| rule.clone()).collect()
         };
-        let rules = http.into_iter().map(|spec| rule::read(spec, outside, namespace, warnings));
+        let rules = http.into_iter().enumerate().map(|(position, spec)| {
+            let name = Some(rule_name(name, spec.name.as_deref(), position));
+            rule::read(spec, outside, namespace, warnings).map(|(rule, clients)| (RouteRule { name, ..rule }, clients))
+        });
         let rules: Vec<(RouteRule, Vec<Clients>)> = rules.collect::<Result<_, _>>()?;
         Ok(Self {
             in_mesh: rules_for(&rules, |clients| clients.in_mesh),

@@ -106,6 +106,7 @@ impl GatewaySnapshot {
             levels: port.map(|port| self.levels(service, port)).unwrap_or_default(),
             route_notes: Vec::new(),
             fence: self.fence_note(name),
+            measured_calls: None,
             moved: Vec::new(),
             overloads: Vec::new(),
             silent_gateways: Vec::new(),
@@ -147,6 +148,7 @@ impl GatewaySnapshot {
             address,
             used: shares.contains_key(&key),
             share_permille: shares.get(&key).copied().unwrap_or(0),
+            planned_permille: None,
             reach: None,
             ready: u32::from(endpoint.is_healthy_on(port)),
             total: 1,
@@ -177,6 +179,7 @@ impl GatewaySnapshot {
             used: shares.contains_key(&key),
             // Gateways behind one load balancer split its share.
             share_permille: shares.get(&key).copied().unwrap_or(0) / beside.max(1),
+            planned_permille: None,
             reach: Some(gateway.reach),
             ready: backend.capacity.ready,
             total: backend.capacity.total,

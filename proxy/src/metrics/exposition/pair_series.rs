@@ -248,12 +248,12 @@ fn unflagged(count: u64) -> LabelledCounts {
 }
 
 fn closed_counts(pair: &Pair) -> LabelledCounts {
-    pair.lock_counts().outcomes.iter().map(|(outcome, count)| (vec![flag_label(outcome.flag)], *count)).collect()
+    pair.lock_counts().outcomes.0.iter().map(|(outcome, count)| (vec![flag_label(outcome.flag)], *count)).collect()
 }
 
 fn request_counts(pair: &Pair) -> LabelledCounts {
     let mut counts = Vec::new();
-    for (outcome, count) in &pair.lock_counts().outcomes {
+    for (outcome, count) in &pair.lock_counts().outcomes.0 {
         let mut labels = vec![("response_code", outcome.code.to_string().into()), flag_label(outcome.flag)];
         labels.extend(outcome.grpc_status.map(|status| ("grpc_response_status", status.to_string().into())));
         counts.push((labels, *count));

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 use isthmus_model::rules::authorization::Audited;
-use isthmus_model::rules::telemetry::{AccessLogFormat, LoggedRequest, TelemetrySettings};
+use isthmus_model::rules::telemetry::{AccessLogFormat, GRPC_STATUSES, LoggedRequest, TelemetrySettings};
 use time::OffsetDateTime;
 
 use crate::observe::flow::NONE;
@@ -52,6 +52,7 @@ pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &Completed
     let (method, path) = if ended.is_connection() { ("", "") } else { (details.method.as_str(), details.uri.path()) };
     LoggedRequest {
         code: ended.outcome.code,
+        grpc_status: ended.outcome.grpc_status,
         milliseconds: ended.milliseconds(),
         method,
         host: details.headers.get(HOST).and_then(|value| value.to_str().ok()).unwrap_or_default(),
@@ -72,7 +73,7 @@ fn of_pair(key: &PairKey, port: u16) -> Box<str> {
     let reporter = if key.reporter == ReporterSide::Source { "source" } else { "destination" };
     let mut text = format!(
         ",\"connection_termination_details\":null,\"upstream_transport_failure_reason\":null,\"upstream_service_time\":null,\
-         \"upstream_local_address\":null,\"downstream_local_address\":null,\"requested_server_name\":null,\"route_name\":null,\
+         \"upstream_local_address\":null,\"downstream_local_address\":null,\"requested_server_name\":null,\
          \"upstream_cluster\":\"{}\",\"reporter\":\"{reporter}\"",
         key.service.upstream_cluster(key.reporter == ReporterSide::Source, port)
     );
@@ -96,6 +97,10 @@ fn start(second: i64) -> [u8; START.len()] {
         write_number(&mut time[first..first + 2], number.into());
     }
     text
+}
+
+fn grpc_status_name(status: u8) -> &'static str {
+    GRPC_STATUSES.get(usize::from(status)).copied().unwrap_or("UNKNOWN")
 }
 
 fn write_number(digits: &mut [u8], mut number: u32) {
@@ -166,6 +171,13 @@ impl LineFormatter<'_> {
         } else {
             self.add(&of_pair(&pair.key, *port))
         }
+        match &self.details.route {
+            Some(route) => {
+                self.add(",\"route_name\":");
+                self.quoted(Some(route.as_bytes()));
+            }
+            None => self.add(",\"route_name\":null"),
+        }
         if let Some(Audited { policy, would_deny }) = audited {
             self.add(if *would_deny { ",\"dry_run_denied_by\":" } else { ",\"audit_policy\":" });
             self.quoted(Some(policy.to_string().as_bytes()));
@@ -202,6 +214,12 @@ impl LineFormatter<'_> {
         let Details { attempts, reason, .. } = self.details;
         let CompletedCall { outcome, lengths, .. } = self.ended;
         self.number(outcome.code.into());
+        if let Some(status) = outcome.grpc_status {
+            self.add(",\"grpc_status\":\"");
+            self.add(grpc_status_name(status));
+            self.add("\",\"grpc_status_number\":");
+            self.number(status.into());
+        }
         if outcome.flag == NONE && reason.is_none() && *attempts > 0 {
             // The common case.
             self.add(",\"response_flags\":\"-\",\"response_code_details\":\"via_upstream\",\"bytes_received\":");
@@ -250,6 +268,12 @@ impl LineFormatter<'_> {
         let reason = reason.as_deref().unwrap_or(self.origin());
         // The reason becomes one word, like Envoy's response code details.
         self.text.extend(reason.bytes().map(|byte| if byte.is_ascii_alphanumeric() { byte } else { b'_' }));
+        // Parsers count the fields, so the status goes into the details, where Envoy too has parameters in braces.
+        if let Some(status) = outcome.grpc_status {
+            self.add("{grpc_status=");
+            self.add(grpc_status_name(status));
+            self.add("}");
+        }
         self.add(" - \"-\"");
         for number in [lengths[0], lengths[1], self.ended.milliseconds()] {
             self.add(" ");
@@ -267,7 +291,9 @@ impl LineFormatter<'_> {
         self.add(&key.service.upstream_cluster(key.reporter == ReporterSide::Source, *port));
         self.add(" - - ");
         self.add(&client.map_or_else(|| "-".to_owned(), |client| client.to_string()));
-        self.add(" - -\n");
+        self.add(" - ");
+        self.add(self.details.route.as_deref().unwrap_or("-"));
+        self.add("\n");
     }
 
     /// Returns the response's origin, in Envoy's terms.

@@ -44,8 +44,8 @@ fn excess_codes_are_counted_by_status_class() {
         pair.count_request(Instant::now(), Duration::ZERO, outcome(code), [0, 10_001]);
     }
     let counts = pair.lock_counts();
-    assert_eq!(counts.outcomes.len(), OUTCOMES_MAX);
-    let count = |code| counts.outcomes.iter().find(|(known, _)| known.code == code).map(|(_, count)| *count);
+    assert_eq!(counts.outcomes.0.len(), OUTCOMES_MAX);
+    let count = |code| counts.outcomes.0.iter().find(|(known, _)| known.code == code).map(|(_, count)| *count);
     assert_eq!((count(404), count(400), count(449)), (Some(2), Some(50 - 16 + 1), None));
     assert_eq!(
         (counts.lengths[0].within, counts.lengths[1].within),

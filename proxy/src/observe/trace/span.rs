@@ -7,35 +7,14 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderMap, Uri, Version};
-use isthmus_model::rules::telemetry::Tag;
+use isthmus_model::rules::telemetry::{GRPC_SERVER_ERRORS, GRPC_STATUSES, Tag};
 use isthmus_wire::otlp::any_value::Value;
 use isthmus_wire::otlp::{AnyValue, KeyValue, Span, SpanKind, Status, StatusCode};
 use prost::Message;
 
 use super::super::pairs::CalledDestination;
-use super::super::sums::GRPC_SERVER_ERRORS;
 use super::{SpanId, Trace};
 
-/// The names of gRPC's statuses, by their numbers.
-const GRPC_STATUSES: [&str; 17] = [
-    "OK",
-    "CANCELLED",
-    "UNKNOWN",
-    "INVALID_ARGUMENT",
-    "DEADLINE_EXCEEDED",
-    "NOT_FOUND",
-    "ALREADY_EXISTS",
-    "PERMISSION_DENIED",
-    "RESOURCE_EXHAUSTED",
-    "FAILED_PRECONDITION",
-    "ABORTED",
-    "OUT_OF_RANGE",
-    "UNIMPLEMENTED",
-    "INTERNAL",
-    "UNAVAILABLE",
-    "DATA_LOSS",
-    "UNAUTHENTICATED",
-];
 /// The longest client-supplied text in an attribute.
 const TEXT_LEN_MAX: usize = 1_024;
 

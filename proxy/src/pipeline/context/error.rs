@@ -4,12 +4,13 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use http::StatusCode;
+use isthmus_model::name::ClusterName;
 
 use crate::http::body::BodyError;
 use crate::http::fields::DeliveryStatus;
 use crate::http::head::BadRequest;
 use crate::memory::MemoryShortage;
-use crate::observe::flow::{BROKEN, DENIED, NONE, TIMED_OUT};
+use crate::observe::flow::{BROKEN, DENIED, NONE, RATE_LIMITED, TIMED_OUT};
 
 /// The response flag of requests that overflow a circuit breaker or a connection limit.
 pub(crate) const NO_CAPACITY: &str = "UO";
@@ -30,6 +31,8 @@ pub(crate) struct Error {
     pub(crate) retry_after: Option<u64>,
     /// Envoy's response flag for the cause, for metrics and logs.
     pub(crate) flag: &'static str,
+    /// The cluster that denied a TCP connection. A request's record has its cluster.
+    pub(crate) denied_in: Option<ClusterName>,
 }
 
 impl Error {
@@ -39,7 +42,7 @@ impl Error {
             StatusCode::BAD_REQUEST => "DPE",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => DENIED,
             StatusCode::REQUEST_TIMEOUT => "SI",
-            StatusCode::TOO_MANY_REQUESTS => "RL",
+            StatusCode::TOO_MANY_REQUESTS => RATE_LIMITED,
             StatusCode::INTERNAL_SERVER_ERROR => "NC",
             StatusCode::BAD_GATEWAY => BROKEN,
             StatusCode::SERVICE_UNAVAILABLE => "UF",
@@ -47,7 +50,14 @@ impl Error {
             StatusCode::NOT_FOUND | StatusCode::MISDIRECTED_REQUEST => "NR",
             _ => NONE,
         };
-        Self { status, delivery: DeliveryStatus::Denied, reason: reason.into(), retry_after: None, flag }
+        Self {
+            status,
+            delivery: DeliveryStatus::Denied,
+            reason: reason.into(),
+            retry_after: None,
+            flag,
+            denied_in: None,
+        }
     }
 
     pub(crate) fn denied(reason: impl ToString) -> Self {

@@ -35,6 +35,8 @@ pub(crate) struct RequestRecord {
     pub(crate) is_head: bool,
     pub(crate) received: Length,
     pub(crate) service: CalledDestination,
+    /// The name of the route's rule that the request matches.
+    pub(crate) route: Option<Arc<str>>,
     /// The port that was called.
     pub(crate) port: u16,
     /// The upstream of an outbound request, or the caller of an inbound request.
@@ -147,6 +149,7 @@ impl RequestRecord {
             is_head: request.method() == Method::HEAD,
             received: request.body_mut().length(),
             service: CalledDestination::default(),
+            route: None,
             port: 0,
             other: RequestPeer::default(),
             flag: NONE,

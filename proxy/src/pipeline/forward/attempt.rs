@@ -15,7 +15,7 @@ use super::admit::ProtectedCall;
 use super::watch::PendingAttempt;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::strip_response;
-use crate::http::fields::{DeliveryStatus, RequestRank, take_delivery_status, take_peer};
+use crate::http::fields::{DeliveryStatus, RequestRank, take_delivery_status, take_denial, take_peer};
 use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
@@ -198,6 +198,7 @@ impl Attempt<'_> {
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         waiting.state.pair = counted;
         check_delivery(&mut response, &lease, AttemptFailure::busy)?;
+        take_denial(&mut response);
         HeaderCase::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
             from_http2(&mut response);

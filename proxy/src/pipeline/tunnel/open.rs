@@ -27,7 +27,7 @@ use crate::net::limits::ConnectionPermit;
 use crate::net::ports::PortsExhausted;
 use crate::net::socket::{BoxedStream, ByteStream, Prefixed, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
-use crate::observe::flow::ConnectionEnds;
+use crate::observe::flow::{ConnectionEnds, DENIED};
 use crate::observe::pairs::{CallProtocol, Pair, PairEnd};
 use crate::pipeline::affinity::connection_key;
 use crate::pipeline::authorize::{DirectCall, opaque};
@@ -238,7 +238,9 @@ pub(super) async fn open_with(
             Err(AttemptError::Refused(reason)) => {
                 attempts.record_ending(&pick, AttemptOutcome::Refused);
                 let message = format!("{destination} refuses this caller: {reason}");
-                return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message));
+                let error = Error::new(StatusCode::SERVICE_UNAVAILABLE, message);
+                let denied_in = Some(pick.key().cluster().unwrap_or(&site.cluster).clone());
+                return Err(if reason.flag == DENIED { Error { flag: DENIED, denied_in, ..error } } else { error });
             }
             Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
         }

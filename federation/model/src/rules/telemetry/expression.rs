@@ -37,6 +37,8 @@ enum ExpressionNode {
 pub enum RequestAttribute {
     /// The status; 0 if no response began.
     Code,
+    /// The number of the gRPC status. Other requests match no comparison.
+    GrpcStatus,
     /// The time until the last byte.
     Duration,
     /// The method.
@@ -50,8 +52,9 @@ pub enum RequestAttribute {
 }
 
 impl RequestAttribute {
-    const ALL: [(&'static str, Self); 6] = [
+    const ALL: [(&'static str, Self); 7] = [
         ("response.code", Self::Code),
+        ("response.grpc_status", Self::GrpcStatus),
         ("request.duration", Self::Duration),
         ("request.method", Self::Method),
         ("request.host", Self::Host),
@@ -149,8 +152,12 @@ impl ExpressionNode {
             Self::Not(node) => !node.matches(request),
             Self::MutualTls => request.is_mutual_tls,
             Self::Number(property, comparison, wanted) => {
-                let number =
-                    if *property == RequestAttribute::Code { request.code.into() } else { request.milliseconds };
+                let number = match (property, request.grpc_status) {
+                    (RequestAttribute::Code, _) => request.code.into(),
+                    (RequestAttribute::GrpcStatus, Some(status)) => status.into(),
+                    (RequestAttribute::GrpcStatus, None) => return false,
+                    _ => request.milliseconds,
+                };
                 match comparison {
                     ComparisonOperator::Equal => number == *wanted,
                     ComparisonOperator::NotEqual => number != *wanted,
@@ -239,8 +246,8 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_condition(&mut self) -> Result<ExpressionNode, ExpressionError> {
-        const PROPERTIES: &str =
-            "response.code, request.duration, request.method, request.host, request.url_path or connection.mtls";
+        const PROPERTIES: &str = "response.code, response.grpc_status, request.duration, request.method, request.host, \
+             request.url_path or connection.mtls";
         self.skip_blanks();
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let known = RequestAttribute::ALL
@@ -249,7 +256,7 @@ impl<'a> Parser<'a> {
         let Some((name, property)) = known else { return Err(self.expected(PROPERTIES)) };
         self.rest = &self.rest[name.len()..];
         match property {
-            RequestAttribute::Code => {
+            RequestAttribute::Code | RequestAttribute::GrpcStatus => {
                 let comparison = self.parse_operator()?;
                 Ok(ExpressionNode::Number(property, comparison, self.number()?))
             }
@@ -358,6 +365,7 @@ mod tests {
 
     const REQUEST: LoggedRequest<'_> = LoggedRequest {
         code: 503,
+        grpc_status: None,
         milliseconds: 750,
         method: "GET",
         host: "reviews:9080",
@@ -369,6 +377,7 @@ mod tests {
     fn expressions_evaluate_as_in_cel() {
         for (text, expected) in [
             ("response.code >= 400", true),
+            ("response.grpc_status == 0 || response.grpc_status != 0", false),
             ("response.code<500||request.duration>duration('0.5s')", true),
             ("request.duration >= duration(\"750ms\") && request.duration <= duration('750ms')", true),
             ("request.duration > duration(\"1m\")", false),

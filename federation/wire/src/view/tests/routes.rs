@@ -130,6 +130,7 @@ fn rule() -> impl Strategy<Value = RouteRule> {
             let (request_headers, response_headers, rewrite, host) = changes;
             let (timeout, attempt_timeout, retry, cors) = sent;
             RouteRule {
+                name: Some("shop/reviews#0".into()),
                 matches,
                 request_headers,
                 response_headers,

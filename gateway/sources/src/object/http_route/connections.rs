@@ -55,7 +55,7 @@ pub(crate) fn convert(
         session_persistence: None,
     };
     let spec = Spec { parent_refs, hostnames: Vec::new(), rules: given.into_iter().map(rule).collect() };
-    let mut route = super::read(spec, &key.namespace, rules, warnings)?;
+    let mut route = super::read(spec, &key.namespaced(), rules, warnings)?;
     route.parents.retain_mut(|parent| {
         let Parent::Gateway { gateway, section } = parent else { return true };
         let problem = if key.kind == ObjectKind::TcpRoute {

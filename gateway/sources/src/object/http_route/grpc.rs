@@ -1,7 +1,7 @@
 //! GRPCRoutes (`gateway.networking.k8s.io/v1`). A gRPC call is a request whose path names its method, so they are read
 //! as HTTPRoutes.
 
-use isthmus_model::name::Label;
+use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http::HttpRoute;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -41,13 +41,13 @@ struct MethodSpec {
     method: Option<String>,
 }
 
-/// Validates a GRPCRoute of `namespace`.
+/// Validates the GRPCRoute `name`.
 ///
 /// # Errors
 /// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
-    namespace: &Label,
+    name: &NamespacedName,
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<HttpRoute, FieldError> {
@@ -55,7 +55,7 @@ pub(crate) fn convert(
     let Spec { parent_refs, hostnames, rules: given } = manifest.spec;
     let given = given.into_iter().map(rule).collect::<Result<_, _>>()?;
     let spec = Spec { parent_refs, hostnames, rules: given };
-    super::read(spec, namespace, rules, warnings).map(|route| HttpRoute { created, ..route })
+    super::read(spec, name, rules, warnings).map(|route| HttpRoute { created, ..route })
 }
 
 fn rule(spec: RuleSpec) -> Result<manifest::RuleSpec, FieldError> {

@@ -11,7 +11,8 @@ fn read(spec: Value) -> Result<(HttpRoute, Vec<String>), String> {
     let mut warnings = Vec::new();
     let manifest = super::super::typed(&manifest, &mut warnings).map_err(|error| error.reason)?;
     let options = ReadOptions { ingress: Some("public".to_owned()), ..ReadOptions::default() };
-    let route = convert(manifest, &"shop".parse().expect("valid"), &options, &mut warnings);
+    let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "web".to_owned() };
+    let route = convert(manifest, &name, &options, &mut warnings);
     Ok((route.map_err(|error| error.reason)?, warnings.into_iter().map(|warning| warning.reason).collect()))
 }
 
@@ -23,6 +24,7 @@ fn the_guides_example_splits_requests_between_subsets() {
     let (route, warnings) = read(spec).expect("valid");
     let reviews = "shop/reviews".parse().expect("valid");
     assert_eq!((route.parents, warnings.len()), (vec![Parent::Service { service: reviews, port: None }], 0));
+    assert_eq!(route.rules[0].name.as_deref(), Some("shop/web#0"));
     let RouteAction::Forward(backends) = &route.rules[0].action else { unreachable!("it forwards") };
     let backends: Vec<_> =
         backends.iter().map(|one| (one.subset.as_ref().map(Label::as_str), one.port, one.weight)).collect();

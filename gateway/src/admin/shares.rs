@@ -1,0 +1,167 @@
+//! The shares of a service's destinations, corrected by the calls that this cluster's data planes report.
+//!
+//! The view gives the planned shares. Each data plane departs from them by itself, in a brownout or after an ejection.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isthmus_api as api;
+use isthmus_model::service::AppProtocol;
+
+use super::overloads::overloads;
+use super::traffic::{moved_calls, observe};
+use crate::live::{Lookback, Observed};
+use crate::state::{AdminState, GatewaySnapshot};
+
+/// The time over which shares are measured: a data plane's longest report interval.
+const MEASURED_OVER: Duration = Duration::from_secs(10);
+/// The number of standard deviations by which a cluster's calls must differ from its planned share. Chance does that
+/// once in 16,000 answers.
+const DEVIATIONS_MIN: f64 = 4.0;
+/// The least difference, as a share of all calls, that replaces the plan. Retries cause smaller ones.
+const DIFFERENCE_MIN: f64 = 0.1;
+/// The fewest calls that replace the plan, unless data planes say that they move calls.
+const CALLS_MIN: u32 = 10;
+/// The most further ports that are compared with their plan. Few services have more.
+const PORTS_TRIED_MAX: usize = 16;
+
+/// Adds what data planes report to the planned destinations: moved calls, overloads, and the real shares. Unless the
+/// client `has_named_port`, a port whose calls depart from the plan replaces the first one, which may be idle.
+pub(super) async fn add_reports(
+    state: &AdminState,
+    now: &GatewaySnapshot,
+    endpoints: &mut api::Endpoints,
+    has_named_port: bool,
+) {
+    let service = endpoints.service.clone();
+    let own = &state.config.cluster;
+    let lookback = Lookback::Last(MEASURED_OVER);
+    let (overloads, observed, ()) = tokio::join!(
+        overloads(state, &now.registry, [&service]),
+        observe(state, &lookback, |cluster| cluster == own),
+        add_moved_calls(state, endpoints)
+    );
+    measure(now, endpoints, &observed.entries);
+
+    if !has_named_port && endpoints.measured_calls.is_none() && endpoints.moved.is_empty() {
+        let ports = now.snapshot.services.get(&service).into_iter().flat_map(|service| &service.ports);
+        let departing = ports.skip(1).take(PORTS_TRIED_MAX).find_map(|port| {
+            let mut other = now.endpoints(&service, Some(port.port)).ok()?;
+            measure(now, &mut other, &observed.entries);
+            other.measured_calls.is_some().then_some(other)
+        });
+        if let Some(departing) = departing {
+            *endpoints = departing;
+            add_moved_calls(state, endpoints).await;
+        }
+    }
+    endpoints.overloads = overloads;
+}
+
+async fn add_moved_calls(state: &AdminState, endpoints: &mut api::Endpoints) {
+    let Some(port) = endpoints.port else { return };
+    let moved = moved_calls(state, &endpoints.service, port, None).await;
+    endpoints.moved = moved.entries;
+    endpoints.silent_gateways = moved.silent;
+}
+
+/// Compares the planned shares with this cluster's calls. Reports have no ports, so only the protocol tells one port's
+/// calls from those of others.
+fn measure(now: &GatewaySnapshot, endpoints: &mut api::Endpoints, observed: &[Observed]) {
+    let port = now.snapshot.services.get(&endpoints.service).and_then(|service| service.port(endpoints.port?));
+    let Some(protocol) = port.map(|port| port.protocol) else { return };
+    let name = endpoints.service.to_string();
+    let mut calls: BTreeMap<&str, u32> = BTreeMap::new();
+    for Observed { edge, present, .. } in observed {
+        let fits_port = protocol == AppProtocol::Detect || protocol.is_http() != edge.is_tcp;
+        if fits_port && *edge.service == *name && *edge.source_cluster == *now.config.cluster.as_str() {
+            let sum = calls.entry(&*edge.cluster).or_default();
+            *sum = sum.saturating_add(present.count);
+        }
+    }
+    endpoints.measured_calls = use_measured_shares(&mut endpoints.levels, &calls, !endpoints.moved.is_empty());
+}
+
+/// Replaces the planned shares by those of the `calls` to each cluster, if these are known to be moved or clearly
+/// differ. Returns the number of calls then.
+fn use_measured_shares(levels: &mut [api::Level], calls: &BTreeMap<&str, u32>, are_moved: bool) -> Option<u32> {
+    let mut clusters: BTreeMap<String, Vec<&mut api::Destination>> = BTreeMap::new();
+    for destination in levels.iter_mut().flat_map(|level| &mut level.destinations) {
+        clusters.entry(destination.cluster.to_string()).or_default().push(destination);
+    }
+    let calls_to = |cluster: &str| calls.get(cluster).copied().unwrap_or(0);
+    let all = clusters.keys().map(|cluster| calls_to(cluster)).fold(0, u32::saturating_add);
+    let measured = |cluster: &str| f64::from(calls_to(cluster)) / f64::from(all);
+    let planned = |destinations: &[&mut api::Destination]| {
+        f64::from(destinations.iter().map(|one| one.share_permille).sum::<u32>()) / 1_000.0
+    };
+    let differs = clusters.iter().any(|(cluster, destinations)| {
+        let planned = planned(destinations);
+        let deviation = (planned * (1.0 - planned) / f64::from(all)).sqrt();
+        (measured(cluster) - planned).abs() > DIFFERENCE_MIN.max(DEVIATIONS_MIN * deviation)
+    });
+    let is_measured = if are_moved { all > 0 } else { differs && all >= CALLS_MIN };
+    if !is_measured {
+        return None;
+    }
+
+    for (cluster, destinations) in &mut clusters {
+        divide(measured(cluster), destinations);
+    }
+    for level in levels {
+        level.share_permille = level.destinations.iter().map(|one| one.share_permille).sum();
+    }
+    Some(all)
+}
+
+/// Divides a cluster's `share` among its destinations: as planned, or else evenly among those that are in use.
+fn divide(share: f64, destinations: &mut [&mut api::Destination]) {
+    let is_planned = destinations.iter().any(|one| one.share_permille > 0);
+    let is_used = destinations.iter().any(|one| one.used);
+    let weight = |one: &api::Destination| if is_planned { one.share_permille } else { u32::from(one.used || !is_used) };
+    let all: u32 = destinations.iter().map(|one| weight(one)).sum();
+    for one in destinations {
+        one.planned_permille = Some(one.share_permille);
+        one.share_permille = (1_000.0 * share * f64::from(weight(one)) / f64::from(all)).round() as u32;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the shares of two instances in `east` and a gateway of `west`, after these calls to the two clusters.
+    fn shares(planned: [u32; 3], calls: [u32; 2], are_moved: bool) -> Vec<u32> {
+        let destination = |(cluster, share): (&str, u32)| {
+            json!({
+                "cluster": cluster, "address": "192.0.2.1:80", "used": true, "share_permille": share, "ready": 1,
+                "total": 1, "sidecar": true, "identities": []
+            })
+        };
+        let destinations = ["east", "east", "west"].into_iter().zip(planned).map(destination);
+        let destinations = serde_json::from_value(destinations.collect()).expect("valid");
+        let proximity = isthmus_model::name::locality::Proximity::SameCluster;
+        let mut levels = [api::Level { proximity, share_permille: 1_000, destinations }];
+        let calls = [("east", calls[0]), ("west", calls[1]), ("", 500)].into();
+        use_measured_shares(&mut levels, &calls, are_moved);
+        levels[0].destinations.iter().map(|one| one.share_permille).collect()
+    }
+
+    #[test]
+    fn moved_calls_have_their_measured_shares() {
+        assert_eq!(shares([500, 500, 0], [5, 95], true), [25, 25, 950]);
+        assert_eq!(shares([500, 500, 0], [95, 5], true), [475, 475, 50]);
+        assert_eq!(shares([500, 500, 0], [0, 20], false), [0, 0, 1_000], "an ejection");
+        assert_eq!(shares([0, 0, 1_000], [20, 0], false), [500, 500, 0]);
+    }
+
+    #[test]
+    fn plan_stays_without_calls_and_despite_chance() {
+        assert_eq!(shares([500, 500, 0], [0, 0], true), [500, 500, 0]);
+        assert_eq!(shares([500, 500, 0], [1, 2], false), [500, 500, 0]);
+        assert_eq!(shares([500, 500, 0], [970, 30], false), [500, 500, 0]);
+        assert_eq!(shares([250, 250, 500], [14, 6], false), [250, 250, 500]);
+    }
+}
