@@ -4,6 +4,7 @@ dashboard.py URL pages             every page, narrow and wide, light and dark: 
 dashboard.py URL sentence TEXT     how many seconds it takes until the first sentence contains TEXT
 dashboard.py URL large             how long pages take with many services, how much they show, and what overlaps in diagrams
 dashboard.py URL tangled           what overlaps in the diagrams of invented federations, with circles and calls between clusters
+dashboard.py URL service           the tables and charts on the page of shop/reviews, and what axe finds there
 dashboard.py URL commands          the commands that pages offer
 """
 
@@ -93,6 +94,26 @@ def look_at_pages(driver, url):
     return {"wrong": wrong, "problems": texts["problems"], "graph": texts["graph"], "failovers": texts["failovers"]}
 
 
+TABLES = """const cells = (row) => [...row.cells].map((cell) => cell.textContent);
+return Object.fromEntries([...document.querySelectorAll("table")].map((table) => [table.ariaLabel, [...table.tBodies[0].rows].map(cells)]));"""
+# The highest point of each line of a chart, in percent of the chart's height.
+HEIGHTS = "return [...document.querySelectorAll('.chart path:not(.grid)')].map((line) => line.getTotalLength() && 100 - line.getBBox().y);"
+
+
+def look_at_service(driver, url):
+    wrong = []
+    axe = files("axe_playwright_python").joinpath("axe.min.js").read_text()
+    for width in (390, 1280):
+        resize(driver, width)
+        driver.get(f"{url}?{width}#/service/shop/reviews")
+        wait(lambda: driver.find_elements(By.CSS_SELECTOR, ".chart"))
+        wrong += driver.execute_async_script(axe + AXE)
+        if driver.execute_script("return document.documentElement.scrollWidth > innerWidth"):
+            wrong.append(f"wider than {width}")
+    wrong += [entry["message"] for entry in driver.get_log("browser")]
+    return {"wrong": wrong, "tables": driver.execute_script(TABLES), "heights": driver.execute_script(HEIGHTS)}
+
+
 # The longest time for which the page did not answer its user.
 LONGEST_TASK = """const done = arguments[arguments.length - 1];
 new PerformanceObserver((list) => done(Math.max(...list.getEntries().map((task) => task.duration)))).observe({ type: "longtask", buffered: true });
@@ -149,7 +170,7 @@ def main():
     url, what, *text = sys.argv[1:]
     driver = browser()
     try:
-        looks = {"pages": look_at_pages, "large": look_at_many, "tangled": look_at_tangles, "commands": commands}
+        looks = {"pages": look_at_pages, "large": look_at_many, "tangled": look_at_tangles, "commands": commands, "service": look_at_service}
         if what in looks:
             print(json.dumps(looks[what](driver, url)))
         else:

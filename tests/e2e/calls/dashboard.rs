@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
+use super::operations::{ADD, GrpcClient, LIST, ROUTE, grpc_reviews};
 use crate::edge::run;
 use crate::federation::{Cluster, binary, host, port, start};
 use crate::interop::FROM_PYPI;
@@ -95,6 +96,46 @@ async fn dashboard_graph_is_readable_with_few_and_with_1000_services() {
         assert_eq!(seen["wrong"], json!([]), "{count}");
         assert!(seen["services"].as_str().is_some_and(|text| text.contains("1001 services next 100")), "{seen}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromedriver, Python packages, a full run"]
+async fn page_of_a_service_shows_a_brownout_with_real_shares_routes_and_charts() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    east.write("route.yaml", ROUTE);
+    let (_near, _far, client) =
+        tokio::join!(grpc_reviews(&east, 13), grpc_reviews(&west, 0), Client::run(&east, "productpage", 30));
+    tokio::join!(east.sees("reviews", "us-east", 1), east.sees("reviews", "us-west", 1));
+    let grpc = GrpcClient::connect(&client).await;
+    let looking_at_it = async {
+        wait_until("the calls to move, and the history to have their failures", async || {
+            let page = east.admin("/v1/overview/services/shop/reviews").await.unwrap_or_default();
+            let steps = page["chart"].as_array().cloned().unwrap_or_default();
+            page["endpoints"]["levels"][1]["share_permille"].as_u64() >= Some(900)
+                && steps.iter().any(|step| step["failed"].as_u64() > Some(0))
+                && steps.iter().filter(|step| step["p99_ms"].is_number()).count() >= 2
+        })
+        .await;
+        seen(&east, "service").await
+    };
+    let seen = tokio::select! {
+        seen = looking_at_it => seen,
+        () = grpc.keep_calling() => unreachable!("it goes on"),
+    };
+
+    assert_eq!(seen["wrong"], json!([]), "{seen:#}");
+    let rows =
+        |table: &str| -> Vec<Vec<String>> { serde_json::from_value(seen["tables"][table].clone()).expect(table) };
+    let mut operations: Vec<_> = rows("Routes and gRPC methods").iter().map(|row| row[..2].join(" ")).collect();
+    operations.sort();
+    assert_eq!(operations, [format!("shop/reviews#1 {LIST}"), format!("shop/reviews#writes {ADD}")]);
+    let far = rows("Instances and gateways").into_iter().find(|row| row[0] == "us-west").expect("listed");
+    let share: f64 = far[3].trim_end_matches(" %").parse().expect("a percentage");
+    assert!(share >= 70.0 && far[4] == "0.0 %", "{far:?}");
+    assert!(rows("Errors and latency").iter().any(|row| row[2] != "0 %"), "{seen:#}");
+    // Errors, p99 and p50 are drawn above their baselines.
+    let heights: Vec<f64> = serde_json::from_value(seen["heights"].clone()).expect("numbers");
+    assert!(heights.len() == 3 && heights.iter().all(|height| *height > 0.0 && *height <= 100.0), "{heights:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -93,6 +93,56 @@ function curve(history, label, isWide) {
     h("path", { class: "curve", d: path }));
 }
 
+/**
+ * Returns the least of 1, 2, 5, 10, 20 and so on that is not below `value`.
+ * @param {number} value
+ */
+function roundedUp(value) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(1, value)));
+  return ([1, 2, 5].find((factor) => factor * power >= value) ?? 10) * power;
+}
+
+/**
+ * Draws values over the last 15 minutes. A step without a value is a gap.
+ * @param {string} title
+ * @param {{name: string, kind: string, values: (number | null)[]}[]} lines The first has the highest values.
+ * @param {(value: number) => string} format
+ */
+function chart(title, lines, format) {
+  const peak = Math.max(0, ...lines[0].values.map((value) => value ?? 0));
+  const top = roundedUp(peak);
+  const path = ({ kind, values }) => h("path", { class: kind, d: values.map((value, step) =>
+    (value === null ? "" : `${(values[step - 1] ?? null) === null ? "M" : "L"}${step} ${100 - (100 * value) / top} h1`)).join("") });
+  const label = `${title} in the last 15 minutes, at most ${format(peak)}`;
+  return h("figure", { class: "chart" },
+    h("figcaption", null, h("b", null, title), h("ul", { class: "legend" }, lines.map(({ name, kind }) => h("li", { class: kind }, name)))),
+    h("div", { class: "scale" }, [top, top / 2, 0].map((value) => h("span", null, format(value)))),
+    h("svg", { viewBox: `0 0 ${lines[0].values.length} 100`, preserveAspectRatio: "none", role: "img", "aria-label": label },
+      h("path", { class: "grid", d: [0, 50, 100].map((y) => `M0 ${y} h${lines[0].values.length}`).join("") }), lines.map(path)),
+    h("div", { class: "times" }, ["15 min ago", "10", "5", "now"].map((text) => h("span", null, text))));
+}
+
+/**
+ * Shows a service's errors and latency as charts, and as a table.
+ * @param {{calls: number, failed: number, p50_ms: number | null, p99_ms: number | null}[]} steps
+ * @param {number} seconds The length of a step.
+ */
+function charts(steps, seconds) {
+  const failures = steps.map(({ calls, failed }) => (calls > 0 ? (100 * failed) / calls : null));
+  const percent = (value) => `${Number(value.toFixed(1))} %`;
+  const rows = steps.map((step, index) => ({ ...step, ago: (steps.length - index) * seconds, failures: failures[index] })).filter((step) => step.calls > 0).reverse();
+  if (rows.length === 0) return h("p", null, "There were no calls, or they have just begun.");
+  return [
+    h("div", { class: "charts" },
+      chart("Errors", [{ name: "failed calls", kind: "failing", values: failures }], percent),
+      chart("Latency", [{ name: "p99", kind: "high", values: steps.map((step) => step.p99_ms) }, { name: "p50", kind: "crosses", values: steps.map((step) => step.p50_ms) }], duration)),
+    h("details", null, h("summary", null, "The same as a table"),
+      table("Errors and latency", [
+        ["Ago", ({ ago }) => `${Math.floor(ago / 60)}:${String(ago % 60).padStart(2, "0")}`], ["Calls", (step) => rate(step.calls / seconds), true],
+        ["Errors", (step) => percent(step.failures), true], ["p50", (step) => duration(step.p50_ms), true], ["p99", (step) => duration(step.p99_ms), true],
+      ], rows))];
+}
+
 const moment = (at) => h("time", { datetime: new Date(at).toISOString() },
   new Date(at).toLocaleString([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hour12: false }));
 
@@ -106,6 +156,10 @@ const callColumns = [
   ["Calls", (calls) => rate(calls.per_second), true],
   ["Errors", (calls) => h("span", { class: share(calls) > 0 ? "bad" : undefined }, errors(calls)), true],
 ];
+
+const denials = (calls) => errors({ per_second: calls.per_second, failed_per_second: calls.denied_per_second ?? 0 });
+// The columns of calls, with those that the mesh denies if any of these `rows` has some.
+const columnsWithDenials = (rows) => (rows.some((calls) => calls.denied_per_second > 0) ? [...callColumns, ["Denied", denials, true]] : callColumns);
 
 // The width of the page's content, in pixels.
 const room = () => document.getElementById("main").clientWidth;
@@ -169,7 +223,7 @@ async function services(parameters) {
   const link = (to, text) => h("a", { href: `#/services?q=${encodeURIComponent(search)}&page=${to}` }, text);
   return ["Services", h("h1", null, search ? `Services with “${search}”` : "Services, the worst first"),
     table("Services", [
-      ["Service", (service) => serviceLink(service.name)], ["Ready instances", (service) => prose(where(service))], ...callColumns,
+      ["Service", (service) => serviceLink(service.name)], ["Ready instances", (service) => prose(where(service))], ...columnsWithDenials(found.services),
       ["p99", (service) => duration(service.p99_ms), true],
       ["15 minutes", (service) => curve(service.history, `Calls of ${service.name} in the last 15 minutes`)],
     ], found.services, "No service has that in its name."),
@@ -185,28 +239,44 @@ async function service(parameters, [namespace, name]) {
   const full = page.service.name;
   const isReached = page.service.clusters.some((cluster) => cluster.ready > 0 && cluster.reach !== "down");
   const severity = !isReached || share(page.service) >= 5 ? "bad" : share(page.service) > 0 ? "notice" : "good";
-  const part = (title, heading, parts, empty) => [h("h2", null, title), table(title, [[heading, (one) => one.name], ...callColumns], parts, empty)];
-  const clusters = page.clusters.map((cluster) => [h("p", null, h("b", null, cluster.name), ` ${rate(cluster.per_second)}, ${errors(cluster)} errors`),
+  const part = (title, heading, parts, empty) => [h("h2", null, title), table(title, [[heading, (one) => one.name], ...columnsWithDenials(parts)], parts, empty)];
+  const denied = (calls) => (calls.denied_per_second > 0 ? `, ${denials(calls)} denied by the mesh` : "");
+  const served = page.clusters.reduce((sum, cluster) => sum + cluster.per_second, 0);
+  const portion = (cluster) => (served > 0 ? ` (${Math.round((100 * cluster.per_second) / served)} %)` : "");
+  const clusters = page.clusters.map((cluster) => [h("p", null, h("b", null, cluster.name), ` ${rate(cluster.per_second)}${portion(cluster)}, ${errors(cluster)} errors${denied(cluster)}`),
     curve(cluster.history, `Calls that ${cluster.name} served in the last ${hours ? span(hours) : "15 minutes"}`, true)]);
   const ranges = page.ranges.length > 0 && h("p", null, "Show the last ", [0, ...page.ranges].map((range) =>
     h("a", { href: `#/service/${path}${range ? `?hours=${range}` : ""}`, "aria-current": range === hours ? "true" : undefined, class: "range" }, range ? span(range) : "15 minutes")));
   const destinations = page.endpoints.levels.flatMap((level) => level.destinations.map((one) => ({ ...one, proximity: level.proximity })));
+  const { measured_calls: measured, moved } = page.endpoints;
+  const permille = (share) => `${(share / 10).toFixed(1)} %`;
+  const results = ({ cluster, failed_percent: failed, late_percent: late }) => `${cluster} (${failed} % failed, ${late} % late)`;
   return [full, h("h1", null, full),
     h("p", { class: `verdict ${severity}` }, sign(severity), h("span", null,
-      isReached ? `${rate(page.service.per_second)}, ${errors(page.service)} errors, p99 ${duration(page.service.p99_ms)}` : "No instance is ready anywhere."),
+      isReached ? `${rate(page.service.per_second)}, ${errors(page.service)} errors${denied(page.service)}, p99 ${duration(page.service.p99_ms)}` : "No instance is ready anywhere."),
       copy(`isthmus service show ${full}`)),
+    h("section", null, h("h2", null, "Errors and latency, in the last 15 minutes"), charts(page.chart ?? [], page.step_seconds)),
+    h("section", null, h("h2", null, "Routes and gRPC methods"),
+      table("Routes and gRPC methods", [
+        ["Route", (one) => one.route ?? "–"], ["gRPC method", (one) => one.grpc_method ?? "–"], ...columnsWithDenials(page.operations ?? []),
+        ["p99", (one) => duration(one.p99_ms), true],
+      ], page.operations ?? [], "No call matches a route or names a gRPC method at present.")),
     h("div", { class: "columns" },
       h("section", null, h("h2", null, `Where calls go, in the last ${hours ? span(hours) : "15 minutes"}`), ranges, clusters.length ? clusters : h("p", null, "There were no calls."),
         part("Versions", "Version", page.versions, "There are no calls at present.")),
       h("section", null, part("Callers", "Caller", page.callers, "Nobody calls it at present."), part("What it calls", "Service", page.calls, "It calls nobody at present."),
         h("h2", null, "Happened"), eventList(page.events))),
     h("h2", null, "Rules"),
-    table("Rules", [["Requests", (rule) => prose(rule.requests)], ["What becomes of them", (rule) => prose(rule.outcome)], ["By", (rule) => prose(rule.object)]],
+    table("Rules", [["Requests", (rule) => prose(rule.requests)], ["What becomes of them", (rule) => prose(rule.outcome)], ["By", (rule) => prose(rule.object)], ["Route", (rule) => rule.route ?? "–"]],
       page.rules, "There are none: all requests go to the service itself."),
     h("h2", null, "Instances and gateways"),
+    h("div", null, page.endpoints.port && h("p", null, `For port ${page.endpoints.port}.`,
+      measured && ` Calls depart from the planned shares, so these are the shares of the last ${measured} calls from this cluster.`),
+      (moved ?? []).map(({ percent, from, to }) => h("p", null, `In a brownout, ${percent} % of the calls for ${results(from)} move to ${results(to)}.`))),
     table("Instances and gateways", [
       ["Cluster", (one) => one.cluster], ["Address", (one) => h("code", null, one.address)], ["Ready", (one) => `${one.ready}/${one.total}`, true],
-      ["Share", (one) => `${(one.share_permille / 10).toFixed(1)} %`, true], ["Problem", (one) => prose(one.problem ?? "–")],
+      ["Share", (one) => permille(one.share_permille), true], ...(measured ? [["Planned", (one) => permille(one.planned_permille), true]] : []),
+      ["Problem", (one) => prose(one.problem ?? "–")],
     ], destinations, "It has none.")];
 }
 
