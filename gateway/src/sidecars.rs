@@ -6,17 +6,28 @@ mod plaintext;
 mod refused;
 mod sources;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 pub use attached::{AttachedSidecar, Requirement, SidecarTracker};
 use isthmus_api as api;
-use isthmus_model::name::Label;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_model::view::View;
 use isthmus_wire::observe::PluginState;
 pub use plaintext::PlaintextTracker;
 pub use refused::RefusedSidecars;
 pub use sources::SidecarSources;
+
+/// Whether the sidecar with this `identity` at `address` serves an instance of `service`. A namespace can list any address
+/// in an EndpointSlice, which must not let it watch the requests of another namespace.
+pub(crate) fn is_instance_of(view: &View, service: &ServiceName, identity: &SpiffeId, address: IpAddr) -> bool {
+    let namespace = identity.as_workload().map(|workload| &workload.namespace);
+    view.has_instance(service, address)
+        && view.services.get(service).is_some_and(|service| service.has_instance_at(address, namespace))
+}
 
 /// Lists the sidecars that are attached to this gateway, in the admin API's format.
 pub(crate) fn own_proxies(attached: &SidecarTracker, gateway: &Label) -> Vec<api::Proxy> {

@@ -69,7 +69,7 @@ async fn serve_stream(
     loop {
         let current = view.borrow_and_update().clone();
         ordered_anew.mark_unchanged();
-        let ordered = orders.of(&current, watched.address);
+        let ordered = orders.of(&current, &watched.identity, watched.address);
         let settings = settings_for(&inputs.telemetry, &current, watched, ordered.logged);
         let next = inputs.live.report_interval();
         let is_new = sent_settings.as_ref() != Some(&settings);

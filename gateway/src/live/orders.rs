@@ -6,15 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::LogFilter;
+use isthmus_model::rules::tenancy::ElasticLimit;
 use isthmus_model::view::View;
 use isthmus_wire::observe::{Tap, Tapped, Watched};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The most concurrent taps.
-const TAPS_MAX: usize = 8;
+use crate::sidecars::is_instance_of;
+
+/// The most concurrent taps, by namespace, so that one team's taps leave room for the others'.
+const TAPS_MAX: ElasticLimit = ElasticLimit { per_user_max: 8, total_max: 32 };
 /// A tap ends if its client has not asked for records for this long.
 const ASKED_WITHIN: Duration = Duration::from_secs(10);
 /// The longest duration of a tap.
@@ -30,7 +34,7 @@ pub const LOG_LASTS_MAX: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     /// The limit on concurrent taps is reached.
-    #[error("{TAPS_MAX} taps run already: end one of them")]
+    #[error("too many taps run already: end one of them")]
     TooManyTaps,
     /// The tap has reached its longest duration.
     #[error("a tap ends after ten minutes")]
@@ -103,7 +107,8 @@ impl ObserveOrders {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.taps.retain(|_, running| running.asked + ASKED_WITHIN > now);
-        if !state.taps.contains_key(&tap.id) && state.taps.len() >= TAPS_MAX {
+        let own = state.taps.values().filter(|running| running.service.namespace == service.namespace).count();
+        if !state.taps.contains_key(&tap.id) && !TAPS_MAX.has_room(own, state.taps.len()) {
             return Err(OrderError::TooManyTaps);
         }
         let running = state.taps.entry(tap.id).or_insert_with(|| {
@@ -145,12 +150,12 @@ impl ObserveOrders {
         Ok(())
     }
 
-    /// Returns the orders for the sidecar of the workload at `address`.
+    /// Returns the orders for the sidecar with this `identity` at `address`.
     #[must_use]
-    pub fn of(&self, view: &View, address: IpAddr) -> Ordered {
+    pub fn of(&self, view: &View, identity: &SpiffeId, address: IpAddr) -> Ordered {
         let state = self.state.lock();
         let now = Instant::now();
-        let is_there = |service: &ServiceName| view.has_instance(service, address);
+        let is_there = |service: &ServiceName| is_instance_of(view, service, identity, address);
         let taps = state.taps.values().filter(|running| running.ends() > now && is_there(&running.service));
         let logs = state.logs.iter().filter(|(service, (_, until))| *until > now && is_there(service));
         let ends = taps.clone().map(ActiveTap::ends).chain(logs.clone().map(|(_, (_, until))| *until));
@@ -182,30 +187,39 @@ impl ObserveOrders {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::name::TrustDomain;
-    use isthmus_model::view::{Coverage, Site};
-
     use super::*;
+    use crate::state::fixture::World;
+
+    fn workload(namespace: &str) -> SpiffeId {
+        format!("spiffe://us-east.acme.mesh/ns/{namespace}/sa/default").parse().expect("valid")
+    }
+
+    #[test]
+    fn a_service_that_lists_another_namespaces_pod_cannot_tap_it() {
+        let orders = ObserveOrders::default();
+        let service = "shop/reviews".parse::<ServiceName>().expect("valid");
+        let mut view = View::clone(&World::sample().state.snapshots.borrow());
+        let listed = Arc::make_mut(view.services.get_mut(&service).expect("known"));
+        Arc::make_mut(&mut listed.endpoints)[0].unconfirmed = true;
+        let address = listed.endpoints[0].address;
+        orders.tap(&service, Tap::default()).expect("room");
+        assert_eq!(orders.of(&view, &workload("bank"), address), Ordered::default());
+        assert_eq!(orders.of(&view, &workload("shop"), address).taps.len(), 1);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn tap_and_log_orders_reach_only_the_services_instances_and_expire() {
         let orders = ObserveOrders::default();
         let service = "shop/reviews".parse::<ServiceName>().expect("valid");
-        let here = IpAddr::from([10, 0, 0, 1]);
+        let here = IpAddr::from([127, 0, 11, 21]);
         let elsewhere = IpAddr::from([10, 0, 0, 2]);
-        let domain: TrustDomain = "us-east.acme.mesh".parse().expect("valid");
-        let site = Site {
-            federation: domain.federation,
-            cluster: domain.cluster,
-            locality: "us-east-1".parse().expect("valid"),
-        };
-        let mut view = View::empty(site, Coverage::Complete);
-        view.local_instances.insert((here, Some(service.clone())), ());
+        let view = World::sample().state.snapshots.borrow().clone();
+        let id = workload("shop");
         let tap = || Tap { id: 1, filter: "all".to_owned(), ..Tap::default() };
         orders.tap(&service, tap()).expect("room");
         orders.log(&service, LogFilter::All, Duration::from_secs(60)).expect("room");
-        assert_eq!(orders.of(&view, elsewhere), Ordered::default());
-        let ordered = orders.of(&view, here);
+        assert_eq!(orders.of(&view, &id, elsewhere), Ordered::default());
+        let ordered = orders.of(&view, &id, here);
         assert!(ordered.taps == [tap()] && ordered.logged == Some(LogFilter::All));
         orders.take(here, vec![Tapped { id: 1, records: vec![vec![7]], seen: 3 }]);
         let other = "bank/ledger".parse().expect("valid");
@@ -213,17 +227,19 @@ mod tests {
         let seen = orders.tap(&service, tap()).expect("it runs");
         assert_eq!((seen.records.len(), seen.seen, seen.answered), (1, 3, 1));
         tokio::time::advance(ASKED_WITHIN).await;
-        assert!(orders.of(&view, here).taps.is_empty(), "nobody asks for it any more");
+        assert!(orders.of(&view, &id, here).taps.is_empty(), "nobody asks for it any more");
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(orders.of(&view, here), Ordered::default());
+        assert_eq!(orders.of(&view, &id, here), Ordered::default());
     }
 
     #[test]
-    fn at_most_eight_taps_run_at_once() {
+    fn at_most_eight_taps_of_a_namespace_run_at_once() {
         let orders = ObserveOrders::default();
         let service = "shop/reviews".parse::<ServiceName>().expect("valid");
         let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }).map(drop);
         assert!((0..8).all(|id| begin(id).is_ok()) && begin(3).is_ok());
         assert_eq!(begin(9), Err(OrderError::TooManyTaps));
+        let other = "bank/ledger".parse().expect("valid");
+        assert!(orders.tap(&other, Tap { id: 9, ..Tap::default() }).is_ok());
     }
 }

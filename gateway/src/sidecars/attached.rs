@@ -18,6 +18,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::is_instance_of;
+
 /// The most sidecars of one workload per gateway. Each takes 25 KB, and a workload token could otherwise attach any
 /// number. A workload with more instances needs more gateways.
 pub(crate) const PER_WORKLOAD_MAX: usize = 1_024;
@@ -294,7 +296,7 @@ impl SidecarTracker {
     /// Counts the sidecars of a service that send reports.
     #[must_use]
     pub fn count_reporting_sidecars(&self, view: &View, service: &ServiceName) -> u32 {
-        let is_there = |sidecar: &&SidecarEntry| view.has_instance(service, sidecar.address);
+        let is_there = |sidecar: &&SidecarEntry| is_instance_of(view, service, &sidecar.identity, sidecar.address);
         let watchable =
             self.table.lock().by_number.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
         u32::try_from(watchable).unwrap_or(u32::MAX)
