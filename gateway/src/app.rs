@@ -47,7 +47,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
+use crate::admin::{AdminServer, DiagnosisService, invite_sibling, reader_router};
 use crate::catch_up::{CatchUp, Knowledge};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, EastWestTargets};
@@ -332,7 +332,7 @@ impl GatewayContext {
         let inviting = pod.clone().invite(Box::new(move |ttl| Box::pin(invite_sibling(inviter.clone(), contact, ttl))));
         self.tasks.spawn(leaving.clone().run_until_cancelled_owned(inviting));
         if let Some(injector) = state.injector() {
-            injector.serve(self.shutdown.clone()).await?;
+            injector.serve(reader_router(state.clone()), self.shutdown.clone()).await?;
         }
         let proxies = ingress::FrontProxies::from_config(&self.config);
         let unusable_secrets = match self.config.ingress {

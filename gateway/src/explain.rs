@@ -16,7 +16,7 @@ use isthmus_api::{EntryPoint, ExplainRequest, Explanation, MovedCalls, Proxy, St
 use isthmus_model::decision::membership::MembershipDenial::NotHere;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
+use isthmus_model::name::{ClusterName, Label, NamespacedName, ServiceName};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
@@ -43,6 +43,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) caller: &'a ExplainedCaller<'a>,
     /// All sidecars of the cluster.
     pub(crate) proxies: &'a [Proxy],
+    /// The namespace of a user who may read no other. Only its names are suggested.
+    pub(crate) readable: Option<&'a Label>,
     /// The reason why pods cannot resolve names of the federation; `None` if they can.
     pub(crate) dns_error: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
@@ -98,6 +100,11 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     let clusters = facts.serving_clusters();
     let relays = clusters.iter().filter_map(|cluster| facts.now.sole_relay_to(cluster)).cloned().collect();
     Explanation { works: remedy.is_none() && is_known, steps, remedy, clusters, relays }
+}
+
+/// Whether `name`, which is `NAMESPACE/NAME`, is in the `readable` namespace. Without one, all names are.
+pub(crate) fn is_readable(name: &str, readable: Option<&Label>) -> bool {
+    readable.is_none_or(|namespace| name.split('/').next() == Some(namespace.as_str()))
 }
 
 /// Returns the service and port that a dry run was routed to.

@@ -5,14 +5,15 @@
 //! in the cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
 //!
 //! The gateways share one load balancer, and each forwards the connections that are meant for another. Every gateway
-//! injects sidecars (`webhook`, `inject`) and opens the ports of Gateways (`ingress`). Only the holder of a Lease
-//! (`leader`) runs `mcs`, `dns`, `gateways`, `routes`, `policies`, `scale` and `unreachable`, which write the cluster's
-//! objects.
+//! injects sidecars (`webhook`, `inject`), answers readers (`queries`) and opens the ports of Gateways (`ingress`). Only
+//! the holder of a Lease (`leader`) runs `mcs`, `dns`, `gateways`, `routes`, `policies`, `scale` and `unreachable`,
+//! which write the cluster's objects.
 //!
 //! A pod without a sidecar connects to the ClusterIP of an imported service, which leads to a gateway port that
 //! identifies the service. In a pod with a sidecar, nftables rules redirect every connection, and the sidecar asks the
 //! gateway which service has that address. An init container installs these rules, or `node_agent` does.
 
+mod admission;
 mod dns;
 mod enroll;
 mod events;
@@ -30,6 +31,7 @@ pub mod node_agent;
 mod pods;
 mod policies;
 mod properties;
+mod queries;
 mod routes;
 mod scale;
 mod siblings;
@@ -42,6 +44,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use admission::POD_BYTES_MAX;
 use anyhow::Context;
 pub use dns::look_up;
 pub(crate) use enroll::{CREDENTIAL_RETRY_DELAY, EnrollMethods};
@@ -58,10 +61,11 @@ pub use leader::LeaderInputs;
 use leader::{BATCH_DELAY, FailureBackoff};
 pub(crate) use networks::Networks;
 pub(crate) use pods::CallerInstance;
+pub(crate) use queries::KubernetesReader;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+pub use webhook::Injector;
 pub(crate) use webhook::NOT_JOINED;
-pub use webhook::{Injector, POD_BYTES_MAX};
 
 use crate::control::review::Reviewer;
 use crate::state_file::StateFile;

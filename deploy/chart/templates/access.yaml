@@ -30,6 +30,10 @@ rules:
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]
+  # The tickets of readers.
+  - apiGroups: [isthmus.dev]
+    resources: [queries, taps, clusterqueries]
+    verbs: [get, list, delete]
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
     resourceNames: [isthmus]
@@ -127,16 +131,6 @@ rules:
   - apiGroups: [multicluster.x-k8s.io]
     resources: [serviceexports]
     verbs: [create, update, patch, delete, deletecollection]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: isthmus-view
-  labels: {rbac.authorization.k8s.io/aggregate-to-view: "true"}
-rules:
-  - apiGroups: [multicluster.x-k8s.io]
-    resources: [serviceexports, serviceimports]
-    verbs: [get, list, watch]
 ---
 # RBAC cannot tell EndpointSlices by their labels. This keeps whoever steals the gateways' token from redirecting other Services.
 apiVersion: admissionregistration.k8s.io/v1

@@ -59,6 +59,17 @@ webhooks:
         - {key: isthmus.dev/inject, operator: DoesNotExist}
         - {key: sidecar.istio.io/inject, operator: NotIn, values: ["false"]}
 {{- end }}
+  # Answers readers. It sees only their own kinds, so nothing else fails while the gateways are down.
+  - name: query.isthmus.dev
+    clientConfig:
+      service: {name: isthmus-webhook, namespace: isthmus-system, path: /query, port: 443}
+    rules:
+      - {apiGroups: [isthmus.dev], apiVersions: [v1alpha1], resources: [queries, taps, clusterqueries], operations: [CREATE], scope: "*"}
+    failurePolicy: Fail
+    timeoutSeconds: 15
+    reinvocationPolicy: Never
+    sideEffects: None
+    admissionReviewVersions: [v1]
 ---
 apiVersion: v1
 kind: Service

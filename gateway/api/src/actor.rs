@@ -16,6 +16,15 @@ pub struct ActorClaim {
     pub reason: Option<String>,
 }
 
+impl ActorClaim {
+    /// Returns the value of [`ACTOR_HEADER`].
+    #[must_use]
+    pub fn to_header(&self) -> String {
+        // DEL is the only character that JSON leaves as it is and a header forbids (RFC 9110 §5.5).
+        serde_json::json!(self).to_string().replace('\x7f', "\\u007f")
+    }
+}
+
 /// The user that a command names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimedUser {

@@ -400,6 +400,15 @@ pub struct Problems {
     pub suppressed: usize,
 }
 
+impl Problems {
+    /// Keeps the problems of a namespace's objects, services and workloads.
+    #[must_use]
+    pub fn of_namespace(mut self, namespace: &Label) -> Self {
+        self.problems.retain(|problem| problem.namespace() == Some(namespace.as_str()));
+        Self { problems: self.problems, suppressed: 0 }
+    }
+}
+
 /// One problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
@@ -428,6 +437,16 @@ impl Problem {
         let severity = severity.to_owned();
         let reason = reason.to_owned();
         Self { about: Some(about), file: None, line: None, object: None, severity, reason, since: None }
+    }
+
+    /// Returns the namespace in the subject, which is `KIND NAMESPACE/NAME` for everything that has one.
+    fn namespace(&self) -> Option<&str> {
+        match self.object.as_deref().or(self.about.as_deref())?.rsplit_once(' ')? {
+            ("Namespace", name) => Some(name),
+            // These are named `CLUSTER/GATEWAY`.
+            ("gateway", _) => None,
+            (_, name) => Some(name.split_once('/')?.0),
+        }
     }
 
     /// Whether the problem is an outage of the registry or of a whole cluster.

@@ -37,9 +37,7 @@ pub(crate) async fn header(context: Option<&str>) -> Option<HeaderValue> {
 }
 
 fn encode(claim: &ActorClaim) -> Option<HeaderValue> {
-    let json = serde_json::to_string(claim).ok()?;
-    // DEL is the only character that JSON leaves as it is and a header forbids (RFC 9110 §5.5).
-    HeaderValue::from_bytes(json.replace('\x7f', "\\u007f").as_bytes()).ok()
+    HeaderValue::from_bytes(claim.to_header().as_bytes()).ok()
 }
 
 /// Returns the user's name in the cluster of `context`, which is asked once.

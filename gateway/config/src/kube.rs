@@ -3,6 +3,7 @@
 
 mod corefile;
 mod dns;
+pub mod query;
 mod sidecar;
 mod stub_domains;
 

@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use isthmus_api::{EntryPoint, ExplainRequest, Explanation, Proxies, Proxy};
 use isthmus_model::health::Reach;
+use isthmus_model::name::Label;
 use isthmus_model::service::AppProtocol;
 use isthmus_proxy::listeners::OutboundPolicy;
 use isthmus_wire::observe::{Cause, DryRun, DryRunResult};
@@ -21,7 +22,7 @@ use super::remote::PeerQuery;
 use super::route_notes::bypassed_routes;
 use super::traffic::{moved_calls, proxies};
 use crate::explain::{self, ExplainedCaller, Facts, OutboundHop, RoutedRequest};
-use crate::kube::look_up;
+use crate::kube::{KubernetesReader, look_up};
 use crate::state::AdminState;
 
 /// The timeout for the sidecar's result; longer than the sidecar's own.
@@ -32,6 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn explain_call(
     State(state): State<AdminState>,
+    reader: Option<Extension<KubernetesReader>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Explanation>, AdminError> {
     let asked: ExplainRequest = read_json("explain", body)?;
@@ -49,7 +51,8 @@ pub(super) async fn explain_call(
         return Err(AdminError::new(StatusCode::BAD_REQUEST, message));
     }
     let Some(cluster) = asked.cluster.clone().filter(|cluster| *cluster != now.config.cluster) else {
-        return Ok(Json(explain_locally(&state, &asked).await));
+        let readable = reader.as_ref().and_then(|reader| reader.scope().namespace());
+        return Ok(Json(explain_locally(&state, &asked, readable).await));
     };
     let gateway = now
         .registry
@@ -63,9 +66,14 @@ pub(super) async fn explain_call(
     answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| AdminError::new(StatusCode::BAD_GATEWAY, message))
 }
 
-/// Explains the call of a workload in this cluster, or a request to its ingress.
-pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) -> Explanation {
-    let Some(external) = asked.external_request() else { return explain_in_mesh(state, asked).await };
+/// Explains the call of a workload in this cluster, or a request to its ingress. `readable` is the namespace of a user
+/// who may read no other.
+pub(super) async fn explain_locally(
+    state: &AdminState,
+    asked: &ExplainRequest,
+    readable: Option<&Label>,
+) -> Explanation {
+    let Some(external) = asked.external_request() else { return explain_in_mesh(state, asked, readable).await };
     let judged = explain::judge_ingress(&state.read(SystemTime::now().into()), asked, external);
     let RoutedRequest { step, calls } = match judged {
         Ok(admitted) => admitted,
@@ -74,7 +82,7 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
 
     let mut explanation = Explanation::default();
     for call in calls {
-        explanation = explain_in_mesh(state, &ExplainRequest { send: false, ..call }).await;
+        explanation = explain_in_mesh(state, &ExplainRequest { send: false, ..call }, readable).await;
         if !explanation.works {
             break;
         }
@@ -83,7 +91,7 @@ pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) 
     explanation
 }
 
-async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest) -> Explanation {
+async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest, readable: Option<&Label>) -> Explanation {
     let pods = async {
         match state.pod.as_ref().filter(|_| asked.entry.is_none()) {
             Some(pod) => pod.pods_named(&asked.from).await,
@@ -92,7 +100,10 @@ async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest) -> Explanat
     };
     let (Proxies { proxies, .. }, pods) = tokio::join!(proxies(state), pods);
     let now = state.read(SystemTime::now().into());
-    let caller = ExplainedCaller::find(&now, asked, &proxies, pods);
+    // A Service of the reader can list the address of any pod, whose sidecar must not make the dry run.
+    let candidates =
+        Vec::from_iter(proxies.iter().filter(|proxy| explain::is_readable(&proxy.workload, readable)).cloned());
+    let caller = ExplainedCaller::find(&now, asked, &candidates, pods);
     let dry_run_result = async {
         let dry_run = build_dry_run(asked, explain::called_port(&now, asked)?.0);
         match caller.first_hop {
@@ -132,6 +143,7 @@ async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest) -> Explanat
         asked,
         caller: &caller,
         proxies: &proxies,
+        readable,
         dns_error,
         dry_run_result,
         moved_calls: moved,

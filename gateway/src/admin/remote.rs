@@ -75,9 +75,9 @@ impl Diagnosis for DiagnosisService {
             }
             PeerQuery::Events { within_ms } => serde_json::to_vec(&events::of_gateway(state, within_ms)),
             PeerQuery::Calls => serde_json::to_vec(&examples::of_gateway(state).await),
-            PeerQuery::Explain(asked) => {
-                serde_json::to_vec(&explain::explain_locally(state, &ExplainRequest { send: false, ..*asked }).await)
-            }
+            PeerQuery::Explain(asked) => serde_json::to_vec(
+                &explain::explain_locally(state, &ExplainRequest { send: false, ..*asked }, None).await,
+            ),
         };
         Ok(Response::new(Document { json: json.map_err(|error| Status::internal(error.to_string()))? }))
     }

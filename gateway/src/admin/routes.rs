@@ -27,7 +27,7 @@ use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// The default limit on request bodies. A token request has under 300 bytes.
-const BODY_BYTES_MAX: usize = 4096;
+pub(super) const BODY_BYTES_MAX: usize = 4096;
 
 /// The listener that a request arrives on, which determines its rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,6 @@ use isthmus_api::{EntryPoint, ExplainRequest, Proxy};
 use isthmus_model::view::Service;
 
 use super::StepResult::{self, Bad, Good, Untried};
-use super::name::closest_name;
 use super::{Facts, listed};
 use crate::kube::CallerInstance;
 use crate::state::GatewaySnapshot;
@@ -98,7 +97,7 @@ impl Facts<'_> {
             return Good(format!("{from} has no sidecar: its calls {way}"));
         }
         let text = format!("{from} is not in `isthmus sidecar list`; the calls of a client without a sidecar {way}");
-        match closest_name(&from.to_string(), self.proxies.iter().map(|proxy| proxy.workload.clone())) {
+        match self.closest_name(&from.to_string(), self.proxies.iter().map(|proxy| proxy.workload.clone())) {
             Some(meant) => Untried(format!("did you mean {meant}? {text}")),
             None => Good(text),
         }

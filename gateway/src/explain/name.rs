@@ -8,7 +8,7 @@ use isthmus_model::view::Service;
 use isthmus_wire::observe::DryRunResult;
 
 use super::StepResult::{self, Bad, Good};
-use super::{Facts, WITHIN_RESIDENCY, listed};
+use super::{Facts, WITHIN_RESIDENCY, is_readable, listed};
 use crate::state::GatewaySnapshot;
 
 /// Returns the target instance if the request uses a per-instance host name.
@@ -26,17 +26,19 @@ pub(crate) fn called_port(now: &GatewaySnapshot, asked: &ExplainRequest) -> Opti
     Some((port, service.port(instance.and_then(|one| one.service_port(port)).unwrap_or(port))?.protocol))
 }
 
-/// Returns the known `namespace/name` closest to `written`: within one typo (two for a long name), or the same name in
-/// another namespace.
-pub(super) fn closest_name(written: &str, known: impl Iterator<Item = String>) -> Option<String> {
-    let known = known.map(|name| (strsim::damerau_levenshtein(written, &name), name));
-    let typos_max = if written.rsplit('/').next().is_some_and(|name| name.len() >= 6) { 2 } else { 1 };
-    let is_near =
-        |(typos, name): &(usize, String)| *typos <= typos_max || name.split('/').nth(1) == written.split('/').nth(1);
-    known.filter(is_near).min().map(|(_, name)| name)
-}
-
 impl Facts<'_> {
+    /// Returns the known `namespace/name` closest to `written`: within one typo (two for a long name), or the same name in
+    /// another namespace.
+    pub(super) fn closest_name(&self, written: &str, known: impl Iterator<Item = String>) -> Option<String> {
+        let known = known.filter(|name| is_readable(name, self.readable));
+        let known = known.map(|name| (strsim::damerau_levenshtein(written, &name), name));
+        let typos_max = if written.rsplit('/').next().is_some_and(|name| name.len() >= 6) { 2 } else { 1 };
+        let is_near = |(typos, name): &(usize, String)| {
+            *typos <= typos_max || name.split('/').nth(1) == written.split('/').nth(1)
+        };
+        known.filter(is_near).min().map(|(_, name)| name)
+    }
+
     pub(super) fn check_name(&self) -> StepResult {
         let to = &self.asked.to;
         let own = self.own_cluster();
@@ -55,7 +57,7 @@ impl Facts<'_> {
                 return Bad(format!("{to} is exported, but not to {own}"), remedy);
             }
             let known = self.now.snapshot.services.keys().chain(self.now.snapshot.unimported.keys());
-            let meant = closest_name(&to.to_string(), known.map(ToString::to_string));
+            let meant = self.closest_name(&to.to_string(), known.map(ToString::to_string));
             let meant = meant.map(|name| format!("did you mean {name}? If not: ")).unwrap_or_default();
             let missing = format!("no cluster exports {to}, and {own} does not have it");
             return self.unless_fenced(to, missing, meant + &export());

@@ -67,6 +67,7 @@ fn failure_at(
         asked,
         caller,
         proxies: &proxies,
+        readable: None,
         dns_error: None,
         dry_run_result,
         moved_calls: Vec::new(),

@@ -88,6 +88,7 @@ impl InPod {
                 () = self.report_objects(inputs) => return,
                 () = self.write_properties(inputs.clone()) => return,
                 () = self.keep_certificate() => {}
+                () = self.delete_abandoned_tickets() => {}
                 () = self.reconcile_scale_down(inputs) => {}
                 () = self.configure_dns(), if inputs.configures_dns => {}
             }

@@ -1,4 +1,4 @@
-//! The sidecar injection webhook, and its certificate.
+//! The server of the admission webhooks, its certificate, and the webhook that injects sidecars.
 //!
 //! Every gateway serves the webhook, with the certificate in a Secret. The leading gateway creates the certificate and
 //! puts it in the webhook's `caBundle`. Before a new certificate is used, the bundle has both the old and the new one.
@@ -8,12 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use axum::body::to_bytes;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
-use data_encoding::BASE64;
 use isthmus_api::WithSidecar;
 use isthmus_config::kube::{NAMESPACE, WEBHOOK, cause};
 use isthmus_federation::RegistryStatus;
@@ -37,10 +35,11 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::InPod;
+use super::admission::{AdmissionRequest, AdmissionResponse};
 use super::inject::resources::Constraints;
 use super::inject::user::UID_RANGE_ANNOTATION;
 use super::inject::{Injection, InjectionSettings};
+use super::{InPod, queries};
 use crate::expiry::{CertificateKind, HeldCertificates};
 use crate::http_server::serve_connection;
 
@@ -61,14 +60,10 @@ const NEXT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most concurrent connections. Above that, the client with the most loses one: only the API server should connect.
 const CONNECTIONS_MAX: usize = 64;
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// The largest object that the API server accepts.
-pub const POD_BYTES_MAX: usize = 3 << 20;
 /// Why a gateway adds no sidecars yet.
 pub(crate) const NOT_JOINED: &str = "this gateway has not joined its federation yet";
 /// How long a new pod waits for the quotas of its namespace.
 const CONSTRAINTS_WITHIN: Duration = Duration::from_secs(2);
-/// How long a request may take to arrive.
-const READ_WITHIN: Duration = Duration::from_secs(5);
 
 /// Adds sidecars to pods, as the webhook and for `isthmus inject`.
 #[derive(Clone)]
@@ -88,11 +83,11 @@ pub struct Injector {
 }
 
 impl Injector {
-    /// Serves until `shutdown`, if there is an image for sidecars.
+    /// Serves until `shutdown`, if there is an image for sidecars. `reader_api` answers the queries of readers.
     ///
     /// # Errors
     /// When the port is taken.
-    pub async fn serve(self, shutdown: CancellationToken) -> anyhow::Result<()> {
+    pub async fn serve(self, reader_api: Router, shutdown: CancellationToken) -> anyhow::Result<()> {
         if self.pod.pod.sidecar_image.is_none() {
             return Ok(());
         }
@@ -100,7 +95,7 @@ impl Injector {
         let mut listener =
             TcpListener::bind(address).await.with_context(|| format!("webhook: cannot listen on {address}"))?;
         let routes = Router::new().route("/inject", post(inject));
-        let routes = routes.with_state(self.clone());
+        let routes = routes.with_state(self.clone()).merge(queries::routes(self.pod.client.clone(), reader_api));
         let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         let (publish, shown) = watch::channel(None);
         let following = follow_certificate(self.pod.client, self.certificates, publish);
@@ -258,13 +253,17 @@ async fn follow_certificate(client: Client, held: HeldCertificates, publish: wat
     }
 }
 
-async fn inject(State(injector): State<Injector>, request: Request) -> Result<Json<Value>, StatusCode> {
-    let body = timeout(READ_WITHIN, to_bytes(request.into_body(), POD_BYTES_MAX)).await;
-    let body = body.map_err(|_| StatusCode::REQUEST_TIMEOUT)?.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE)?;
-    let review: Value = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reading = constraints(&injector.pod.client, review["request"]["namespace"].as_str().unwrap_or_default());
+async fn inject(State(injector): State<Injector>, AdmissionRequest(request): AdmissionRequest) -> Json<Value> {
+    let reading = constraints(&injector.pod.client, request["namespace"].as_str().unwrap_or_default());
     let constraints = timeout(CONSTRAINTS_WITHIN, reading).await.ok().flatten().unwrap_or_default();
-    Ok(Json(answer(&injector, &review["request"], &constraints)))
+    let admission =
+        match injector.injection_settings().map(|sidecars| sidecars.inject(&request["object"], &constraints)) {
+            Some(Injection::Patch(patch)) => AdmissionResponse::Patch(patch),
+            Some(Injection::Done) => AdmissionResponse::Allow,
+            Some(Injection::Left(reason)) => AdmissionResponse::Warn(reason),
+            None => AdmissionResponse::Refuse(StatusCode::SERVICE_UNAVAILABLE, NOT_JOINED.to_owned()),
+        };
+    admission.answer(&request)
 }
 
 /// Reads a namespace's ResourceQuotas, LimitRanges and UID range from the API server's cache.
@@ -284,24 +283,6 @@ async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
         ranges: ranges.filter(|range| range.type_ == "Container").collect(),
         uid_range: own.into_iter().find_map(|own| own.metadata.annotations?.remove(UID_RANGE_ANNOTATION)),
     })
-}
-
-/// The answer to an AdmissionReview's request.
-fn answer(injector: &Injector, request: &Value, constraints: &Constraints) -> Value {
-    let mut response = json!({ "uid": request["uid"], "allowed": true });
-    match injector.injection_settings().map(|sidecars| sidecars.inject(&request["object"], constraints)) {
-        Some(Injection::Patch(patch)) => {
-            response["patchType"] = json!("JSONPatch");
-            response["patch"] = json!(BASE64.encode(patch.to_string().as_bytes()));
-        }
-        Some(Injection::Done) => {}
-        Some(Injection::Left(reason)) => response["warnings"] = json!([reason]),
-        None => {
-            response["allowed"] = json!(false);
-            response["status"] = json!({ "code": 503, "message": format!("isthmus: {NOT_JOINED}") });
-        }
-    }
-    json!({ "apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response })
 }
 
 #[cfg(test)]

@@ -14,12 +14,13 @@ pub(super) const CRDS: &str = concat!(
 );
 pub(super) const VALUES: &str = include_str!("../../../../deploy/chart/values.yaml");
 
-const TEMPLATES: [&str; 8] = [
+const TEMPLATES: [&str; 9] = [
     include_str!("../../../../deploy/chart/templates/access.yaml"),
     include_str!("../../../../deploy/chart/templates/alerts.yaml"),
     include_str!("../../../../deploy/chart/templates/dashboards.yaml"),
     include_str!("../../../../deploy/chart/templates/gateway.yaml"),
     include_str!("../../../../deploy/chart/templates/node.yaml"),
+    include_str!("../../../../deploy/chart/templates/readers.yaml"),
     include_str!("../../../../deploy/chart/templates/scraping.yaml"),
     include_str!("../../../../deploy/chart/templates/services.yaml"),
     include_str!("../../../../deploy/chart/templates/webhook.yaml"),
