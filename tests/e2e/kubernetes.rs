@@ -28,6 +28,7 @@ mod platforms;
 mod pods;
 mod quiet_day;
 mod quotas;
+mod readers;
 mod restricted;
 mod steering;
 mod tenancy;

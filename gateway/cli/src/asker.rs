@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal, Read};
 
+use isthmus_model::name::Label;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -21,6 +22,11 @@ impl Asker {
     /// Wraps `client` with default options, for a command that runs another command.
     pub(crate) fn of(client: AdminClient) -> Self {
         Self { client, output: Output::Table, namespace: Namespace::default() }
+    }
+
+    /// Returns the asker for a question about `namespace`, in which a reader then needs the right to read.
+    pub(crate) fn about(&self, namespace: &Label) -> Self {
+        Self { client: self.client.about(namespace), output: self.output, namespace: self.namespace.clone() }
     }
 
     /// Gets `path` and prints the response: formatted by `table`, or as JSON.

@@ -1,4 +1,5 @@
 //! The admin API's client: HTTP/1.1 over a Unix socket, TCP or a Kubernetes exec stream, one request per connection.
+//! A user who may not exec asks through [queries](kube::query) instead.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -16,6 +17,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
+use super::kube::query::{AdminQuestion, ReadAccess};
 use super::kube::{self, open_tunnel};
 use super::{CliError, actor, notify};
 
@@ -63,9 +65,14 @@ impl AdminAddress {
             Self::Context(..) if error.kind() == io::ErrorKind::InvalidInput => {
                 "Check the context's name (`kubectl config get-contexts`), and that kubectl works with it."
             }
+            Self::Context(..) if error.kind() == io::ErrorKind::PermissionDenied => {
+                "With the role `view` in a namespace, add -n NAMESPACE to `top`, `explain` and the lists. `status` needs\n\
+                 the ClusterRole isthmus-reader, `tap` isthmus-tap, and changes need pods/exec in isthmus-system, as\n\
+                 do all commands before version 0.5.0: see docs/how-to/read-access.md."
+            }
             Self::Context(..) => {
-                "Check the context's name (`kubectl config get-contexts`), that Isthmus is installed there\n\
-                 (`kubectl -n isthmus-system get pods`), and that you may run commands in its pods."
+                "Check the context's name (`kubectl config get-contexts`), and that the gateways run there\n\
+                 (`kubectl -n isthmus-system get pods`)."
             }
         }
     }
@@ -104,13 +111,26 @@ impl fmt::Display for AdminAddress {
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     address: AdminAddress,
+    read_access: ReadAccess,
 }
 
 impl AdminClient {
     /// A client of the gateway at `address`.
     #[must_use]
     pub fn new(address: AdminAddress) -> Self {
-        Self { address }
+        Self { address, read_access: ReadAccess::default() }
+    }
+
+    /// Returns the client for a question about `namespace`, in which a reader then needs the right to read.
+    pub(crate) fn about(&self, namespace: &Label) -> Self {
+        let mut client = self.clone();
+        client.read_access.namespace = Some(namespace.clone());
+        client
+    }
+
+    /// Returns the namespace that the answers so far were limited to, because the user may read no more.
+    pub(crate) fn readable_namespace(&self, cluster: &::kube::Client) -> Option<String> {
+        self.read_access.readable_namespace(cluster)
     }
 
     /// Returns a client for a gateway that holds the root key, if the user gave only a Kubernetes context. If the user
@@ -135,7 +155,7 @@ impl AdminClient {
     /// name of its pod.
     pub(super) fn for_gateway(&self, gateway: &Label) -> Self {
         let AdminAddress::Context(context, _) = &self.address else { return self.clone() };
-        Self::new(AdminAddress::Context(context.clone(), Some(gateway.to_string())))
+        Self { address: AdminAddress::Context(context.clone(), Some(gateway.to_string())), ..self.clone() }
     }
 
     /// Sends a GET request.
@@ -209,6 +229,27 @@ impl AdminClient {
     }
 
     async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
+        let Some(context) = self.address.context() else { return self.exchange_over_http(method, path, body).await };
+        if !self.read_access.is_needed() {
+            match self.exchange_over_http(method.clone(), path, body.clone()).await {
+                Err(CliError::Unreachable { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+                    self.read_access.record_refused_exec();
+                }
+                answer => return answer,
+            }
+        }
+        let question = AdminQuestion { method: method.as_str(), path, body: &String::from_utf8_lossy(&body) };
+        let answer = self.read_access.ask(context, &question).await.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => CliError::Failed(error.to_string()),
+            io::ErrorKind::ResourceBusy => CliError::Unavailable(error.to_string()),
+            _ => self.unreachable(error),
+        })?;
+        let status = StatusCode::from_u16(answer.code).unwrap_or(StatusCode::BAD_GATEWAY);
+        let body = answer.decompress(ANSWER_BYTES_MAX).map_err(|error| self.unreachable(error))?;
+        if status.is_success() { Ok(body.into()) } else { Err(refusal(status, &body)) }
+    }
+
+    async fn exchange_over_http(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
         let host = match &self.address {
             AdminAddress::Socket(_) | AdminAddress::Context(..) => "localhost",
             AdminAddress::Port(authority) => authority,

@@ -164,6 +164,7 @@ impl Command {
                     | Self::Explain(_)
                     | Self::Service(_)
                     | Self::Sidecar(_)
+                    | Self::Problem(_)
                     | Self::Event(_)
                     | Self::Cluster(cluster::Command::TestFailover(_))
                     | Self::AccessLog(_)

@@ -98,7 +98,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         cluster: None,
         entry: None,
     };
-    let answer = asker.client.post("/v1/explain", &request).await?;
+    let answer = asker.client.about(&request.from.namespace).post("/v1/explain", &request).await?;
     let works = answer["works"] == true;
     let is_known = !answer["remedy"].is_null();
     asker.print(answer, text)?;

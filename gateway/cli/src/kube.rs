@@ -5,6 +5,7 @@ pub(super) mod conditions;
 pub(super) mod inject;
 pub(super) mod install;
 pub(super) mod migrate;
+pub(super) mod query;
 pub(super) mod sample;
 mod statuses;
 pub(super) mod uninstall;
@@ -19,12 +20,15 @@ mod tunnel;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt::Debug;
+use std::io;
 use std::sync::Arc;
 
+use http::StatusCode;
 use isthmus_config::kube::NAMESPACE;
 use isthmus_kubeconfig::{KubeCluster, current_context};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
+use kube::client::UpgradeConnectionError;
 use kube::{Api, Client, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -83,11 +87,27 @@ fn restart_command(context: &str, namespace: &str) -> String {
 
 /// The error for a failed request to the Kubernetes API.
 fn failed(what: impl std::fmt::Display, error: &kube::Error) -> CliError {
-    let reason = match error {
+    CliError::Failed(format!("{what}: {}", reason(error)))
+}
+
+/// Converts the error of a request to the Kubernetes API. Its kind is `PermissionDenied` if the user lacks a right.
+fn to_io_error(error: kube::Error) -> io::Error {
+    let is_refused = match &error {
+        kube::Error::Api(status) => status.is_forbidden(),
+        kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
+            *status == StatusCode::FORBIDDEN
+        }
+        _ => false,
+    };
+    io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, reason(&error))
+}
+
+/// Returns the API server's own words. The client's text has the whole status in Rust's debug form.
+fn reason(error: &kube::Error) -> String {
+    match error {
         kube::Error::Api(status) => status.message.clone(),
         other => format_error_chain(other),
-    };
-    CliError::Failed(format!("{what}: {reason}"))
+    }
 }
 
 /// Returns the name of the Helm release that manages the installation, if there is one.

@@ -289,7 +289,11 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
         advice::TARGET.get_or_init(|| CliTarget::Context(name));
     }
     let admin = context.clone().map_or(admin, |context| AdminAddress::Context(context, None));
-    let asker = Asker { client: AdminClient::new(admin), output, namespace: Namespace(namespace) };
+    let mut client = AdminClient::new(admin);
+    if let Some(namespace) = &namespace {
+        client = client.about(namespace);
+    }
+    let asker = Asker { client, output, namespace: Namespace(namespace) };
     match command {
         AnyCommand::Own(command) => command.run(&asker, context.as_deref(), Cli::<E>::command),
         AnyCommand::Extension(command) => command.run(),

@@ -7,8 +7,11 @@ use super::table::printable;
 use super::{Asker, CliError, kube};
 
 pub(super) const EXAMPLES: &str = "\
+With -n, only the problems of that namespace's objects and services are listed.
+
 Examples:
   isthmus problem list
+  isthmus problem list -n shop
   isthmus problem list -o json | jq -r '.problems[].file' | sort -u";
 
 #[derive(Debug, clap::Subcommand)]
@@ -19,7 +22,12 @@ pub(crate) enum Command {
 }
 
 pub(super) async fn list(asker: &Asker, context: Option<&str>) -> Result<(), CliError> {
-    asker.print(serde_json::json!(fetch_all(&asker.client, context).await?), format_problems)
+    let all = fetch_all(&asker.client, context).await?;
+    let listed = match &asker.namespace.0 {
+        Some(namespace) => all.of_namespace(namespace),
+        None => all,
+    };
+    asker.print(serde_json::json!(listed), format_problems)
 }
 
 /// Returns a gateway's problems. With a context, adds the failing status conditions of Kubernetes objects, which only
@@ -28,11 +36,9 @@ pub(crate) async fn fetch_all(gateway: &AdminClient, context: Option<&str>) -> R
     let mut all: Problems =
         serde_json::from_value(gateway.get("/v1/problems").await?).map_err(|error| unreadable(&error))?;
     if context.is_some() {
-        kube::conditions::add_failing_conditions(
-            &kube::client(context).await.map_err(CliError::Failed)?,
-            &mut all.problems,
-        )
-        .await;
+        let client = kube::client(context).await.map_err(CliError::Failed)?;
+        let namespace = gateway.readable_namespace(&client);
+        kube::conditions::add_failing_conditions(&client, namespace.as_deref(), &mut all.problems).await;
     }
     Ok(all)
 }

@@ -41,7 +41,7 @@ pub(super) enum Command {
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
         Command::List => asker.list("/v1/services", "services", &["name"], list::table).await,
-        Command::Show(args) => asker.show(&args.path(&asker.namespace)?, show::table).await,
+        Command::Show(args) => show::run(asker, &args).await,
         Command::Create(args) => create::create(asker, args).await,
         Command::Delete { service } => create::delete(asker, &service).await,
     }

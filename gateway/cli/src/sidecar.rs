@@ -38,8 +38,8 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::List { workload } => {
             let workload: Option<WorkloadName> = asker.namespace.qualify_any(workload.as_deref())?;
             let table = |answer: &Proxies| table(workload.as_ref(), answer);
-            match workload {
-                Some(_) => asker.show("/v1/proxies", table).await,
+            match &workload {
+                Some(workload) => asker.about(&workload.namespace).show("/v1/proxies", table).await,
                 None => asker.list("/v1/proxies", "proxies", &["workload"], table).await,
             }
         }

@@ -116,6 +116,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         from: if asker.namespace.0.is_some() { asker.namespace.qualify_any(args.from.as_deref())? } else { args.from },
         headers: args.headers.iter().map(ToString::to_string).collect(),
     };
+    let client = asker.client.about(&request.service.namespace);
     let mut stopped = std::pin::pin!(tokio::signal::ctrl_c());
     let ends = Instant::now() + args.lasts;
     let mut shown = 0;
@@ -123,7 +124,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let mut is_over = false;
     let mut has_warned = false;
     let last = loop {
-        let answer = asker.client.post("/v1/tap", &request).await?;
+        let answer = client.post("/v1/tap", &request).await?;
         let last: Tapped = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
         if last.sidecars == 0 && !has_warned {
             has_warned = true;

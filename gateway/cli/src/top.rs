@@ -64,7 +64,12 @@ pub(super) async fn show_calls(
     service: Option<&ServiceName>,
     table: impl FnOnce(&TrafficReport) -> String,
 ) -> Result<(), CliError> {
-    let mut answer = asker.client.get("/v1/traffic").await?;
+    // With -n, the service may be a caller or callee in a namespace that the user may not read.
+    let client = match service.filter(|_| asker.namespace.0.is_none()) {
+        Some(service) => asker.client.about(&service.namespace),
+        None => asker.client.clone(),
+    };
+    let mut answer = client.get("/v1/traffic").await?;
     for list in ["calls", "operations"] {
         if let Some(rows) = answer.get_mut(list).filter(|_| service.is_none()) {
             asker.namespace.filter(rows, &["source", "service"]);

@@ -98,9 +98,17 @@ async fn cached_names_and_the_kubernetes_api_work_while_all_gateways_are_down() 
     let pod = east.get("mesh", "endpointslices", ".items[0].endpoints[0].addresses[0]").await;
     let answer = east.exec("mesh", "client", &format!("curl -s -m 10 http://{pod}:8080/ || true")).await;
     assert!(answer.is_empty() || answer.contains("URI=spiffe://"), "{answer}");
+    // Read access fails with its cause, and takes nothing else with it.
+    let directory = tempfile::tempdir().expect("made");
+    let team = east.as_developer(directory.path()).await;
+    team.assert_refused("top", "no gateway answers the API server").await;
+    east.kubectl(["api-resources"], "").await;
+    east.kubectl(["create", "namespace", "plain"], "").await;
+    east.kubectl(["delete", "namespace", "plain"], "").await;
     gateways(&["scale", "statefulset/isthmus", "--replicas=2"]).await;
     gateways(&["rollout", "status", "statefulset/isthmus"]).await;
     east.call("mesh", "http://reviews:9080/").await;
+    team.wait_for_cli_output(&["service", "list"], "mesh/reviews").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

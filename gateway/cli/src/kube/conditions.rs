@@ -12,9 +12,10 @@ use crate::kube::statuses;
 /// The most findings for one kind. Further ones appear once these are fixed.
 const FINDINGS_MAX: usize = 10;
 
-/// Adds a problem for each failing condition that the gateway has not listed. Skips kinds that the user may not list.
-pub(crate) async fn add_failing_conditions(client: &Client, problems: &mut Vec<Problem>) {
-    for (kind, _, all) in statuses::objects(client).await {
+/// Adds a problem for each failing condition that the gateway has not listed, in `namespace` or else in all. Skips kinds
+/// that the user may not list.
+pub(crate) async fn add_failing_conditions(client: &Client, namespace: Option<&str>, problems: &mut Vec<Problem>) {
+    for (kind, _, all) in statuses::objects(client, namespace).await {
         let found = all.iter().flat_map(|object| {
             let name = format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any());
             let is_about = |problem: &&Problem| {

@@ -42,16 +42,23 @@ pub(super) async fn own_classes(client: &Client) -> Vec<Value> {
     own.map(|class| class.name_any().into()).chain([INGRESS.into()]).collect()
 }
 
-/// Lists the objects of each kind, without the Gateways and ListenerSets of other software. Skips kinds that the
-/// cluster lacks, or that the user may not list.
-pub(super) async fn objects(client: &Client) -> Vec<(&'static str, ApiResource, Vec<DynamicObject>)> {
+/// Lists the objects of each kind in `namespace` or else in all, without the Gateways and ListenerSets of other
+/// software. Skips kinds that the cluster lacks, or that the user may not list.
+pub(super) async fn objects(
+    client: &Client,
+    namespace: Option<&str>,
+) -> Vec<(&'static str, ApiResource, Vec<DynamicObject>)> {
     let mut found = Vec::new();
     let classes = own_classes(client).await;
     let mut gateways = Vec::new();
     for (group, kind) in KINDS {
         let Ok(group) = discovery::group(client, group).await else { continue };
         let Some((resource, _)) = group.recommended_kind(kind) else { continue };
-        let all = Api::<DynamicObject>::all_with(client.clone(), &resource).list(&ListParams::default()).await;
+        let api: Api<DynamicObject> = match namespace {
+            Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
+            None => Api::all_with(client.clone(), &resource),
+        };
+        let all = api.list(&ListParams::default()).await;
         let mut all = all.map(|list| list.items).unwrap_or_default();
         all.retain(|object| {
             let spec = &object.data["spec"];
@@ -73,7 +80,7 @@ pub(super) async fn objects(client: &Client) -> Vec<(&'static str, ApiResource, 
 
 /// Takes back what gateways wrote into any status, so that no object claims to be in force.
 pub(super) async fn withdraw(client: &Client) -> Result<(), Error> {
-    for (kind, resource, all) in objects(client).await {
+    for (kind, resource, all) in objects(client, None).await {
         for object in all {
             let Some(status) = withdrawn(kind, &object.data) else { continue };
             let api: Api<DynamicObject> =

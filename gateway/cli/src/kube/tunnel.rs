@@ -10,21 +10,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{Request, StatusCode, header};
+use http::{Request, header};
 use http_body_util::Full;
 use isthmus_config::GatewayConfig;
 use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
 use isthmus_runtime::delegate_write;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{AttachParams, AttachedProcess, ListParams};
-use kube::client::UpgradeConnectionError;
 use kube::{Api, ResourceExt};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, ReadHalf, SimplexStream, WriteHalf, copy_bidirectional, join};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{client, format_error_chain};
+use super::{client, to_io_error};
 use crate::client::{AdminConnection, handshake};
 use crate::{CliError, notify};
 
@@ -51,7 +50,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<AdminCo
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     let client = client(Some(context)).await.map_err(io::Error::other)?;
     let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
-    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_error)?;
+    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_io_error)?;
     let is_meant = |known: &&Pod| is_ready(known) && pod.is_none_or(|pod| known.name_any() == pod);
     let ready: Vec<&Pod> = list.items.iter().filter(is_meant).collect();
     if ready.is_empty() {
@@ -93,20 +92,6 @@ fn describe_pods(pods: &[&Pod]) -> String {
     pods.iter().map(|pod| format!("{} on node {}", pod.name_any(), node(pod))).collect::<Vec<_>>().join(", ")
 }
 
-fn to_error(error: kube::Error) -> io::Error {
-    let is_refused = match &error {
-        kube::Error::Api(status) => status.is_forbidden(),
-        kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
-            *status == StatusCode::FORBIDDEN
-        }
-        _ => false,
-    };
-    io::Error::new(
-        if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other },
-        format_error_chain(&error),
-    )
-}
-
 /// Opens a tunnel to a gateway pod, and verifies that the gateway responds. The API server accepts the WebSocket before
 /// it dials the node (KEP-4006), so opening succeeds even if the node is down.
 async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<AdminConnection> {
@@ -121,7 +106,7 @@ async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<AdminTunnel> {
     let buffer = Some(BUFFER_BYTES);
     let streams = AttachParams { stdin: true, stderr: false, ..AttachParams::default() };
     let streams = AttachParams { max_stdin_buf_size: buffer, max_stdout_buf_size: buffer, ..streams };
-    let mut relay = pods.exec(name, RELAY, &streams).await.map_err(to_error)?;
+    let mut relay = pods.exec(name, RELAY, &streams).await.map_err(to_io_error)?;
     let (Some(output), Some(input)) = (relay.stdout(), relay.stdin()) else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };

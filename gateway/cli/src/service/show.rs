@@ -4,10 +4,10 @@ use isthmus_api::{Destination, Endpoints, Level};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
 
-use crate::CliError;
 use crate::namespace::Namespace;
 use crate::table::{Table, printable};
 use crate::top::without;
+use crate::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -26,16 +26,23 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    fn service(&self, namespace: &Namespace) -> Result<ServiceName, CliError> {
+        ServiceName::from_host(&self.service).map_or_else(|| namespace.qualify(&self.service), Ok)
+    }
+
     /// Returns the admin API's path for the service's endpoints.
-    pub(super) fn path(&self, namespace: &Namespace) -> Result<String, CliError> {
-        let ServiceName { namespace, name } =
-            ServiceName::from_host(&self.service).map_or_else(|| namespace.qualify(&self.service), Ok)?;
+    fn path(&self, ServiceName { namespace, name }: &ServiceName) -> String {
         let query = self.port.map(|port| format!("?port={port}")).unwrap_or_default();
-        Ok(format!("/v1/endpoints/{namespace}/{name}{query}"))
+        format!("/v1/endpoints/{namespace}/{name}{query}")
     }
 }
 
-pub(super) fn table(endpoints: &Endpoints) -> String {
+pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
+    let service = args.service(&asker.namespace)?;
+    asker.about(&service.namespace).show(&args.path(&service), table).await
+}
+
+fn table(endpoints: &Endpoints) -> String {
     let Endpoints { service, host, .. } = endpoints;
     let port = endpoints.port.map_or_else(|| "no port".to_owned(), |port| format!("port {port}"));
     let vip = endpoints.vip.map_or_else(|| "no virtual address".to_owned(), |vip| format!("at {vip}"));
@@ -105,7 +112,8 @@ mod tests {
     #[test]
     fn service_argument_accepts_short_qualified_and_dns_names() {
         let path = |service: &str, namespace: &str| {
-            Args { service: service.to_owned(), port: Some(9080) }.path(&Namespace(namespace.parse().ok())).ok()
+            let args = Args { service: service.to_owned(), port: Some(9080) };
+            args.service(&Namespace(namespace.parse().ok())).ok().map(|service| args.path(&service))
         };
         for (text, namespace) in [
             ("shop/reviews", ""),
