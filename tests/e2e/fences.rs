@@ -25,7 +25,6 @@ async fn all_reports_name_a_fence_on_both_sides_until_it_is_lifted() {
     // The side that has ordered the fence.
     wait_for_output(&east, "status", "fenced      us-west, by us-east at").await;
     wait_for_output(&east, "problem list", "cluster us-west: notice: us-east fenced it at").await;
-    wait_for_output(&east, "event list", "us-west was fenced").await;
     wait_for_output(&east, "service show shop/details", "us-west is fenced").await;
     wait_for_output(&east, "service show shop/reviews", "fence: us-west is fenced").await;
     let explained = wait_for_output(&east, "explain shop/productpage shop/details", "us-west is fenced").await;

@@ -61,7 +61,7 @@ pub(super) fn table(status: &Status) -> String {
     let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
     let fences = fence_lines(status).map(|line| ("fenced", line));
     let definitions = status.missing_definitions.iter().map(|missing| ("kubernetes", printable(missing)));
-    let lines = own.into_iter().chain(fences).chain(definitions).chain(losses).chain(ongoing).chain(denied);
+    let lines = own.into_iter().chain(losses).chain(fences).chain(definitions).chain(ongoing).chain(denied);
     let lines = lines.chain(residency).chain(others);
     lines.chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
