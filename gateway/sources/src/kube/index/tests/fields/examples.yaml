@@ -266,10 +266,8 @@ inert:
   tableSize: &size It tunes Envoy's tables; the hashing here has none.
   minimumRingSize: *size
   servers[].name: &label It is a label for people and for Envoy's statistics.
-  http[].name: *label
   match[].name: *label
   statPrefix: *label
-  rules[].name: *label
   ports[].name: *label
   egress[].port.name: *label
   servers[].defaultEndpoint: &unused Istio does not use it in this kind.
