@@ -12,7 +12,7 @@ use super::GatewaySnapshot;
 
 /// The most fences that are named, newest first. Those of retired clusters stay for ever.
 const NAMED_MAX: usize = 5;
-/// The time for which services that still have an exporter mention a fence: a week, as long as events are kept.
+/// The time for which reports about a service mention another cluster's fence: a week, as long as events are kept.
 const NOTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A fence that keeps calls from a service. It omits the fence's reason, which is not for the service's team.
@@ -84,10 +84,11 @@ impl GatewaySnapshot {
                 exporters.is_some_and(|offers| offers.iter().all(|(cluster, _)| *cluster == self.config.cluster));
             return self.own_fence().filter(|_| !is_only_here);
         }
-        if exporters.is_some() {
+        // A service of this cluster lacks its own export or instances, whatever a fence has withdrawn.
+        if exporters.is_some() || self.source.catalog.services.contains_key(service) {
             return None;
         }
-        let fences = self.fenced_clusters();
+        let fences = self.recent_fences();
         let unfence = self.advise_unfencing(&fences.first()?.cluster);
         let remedy = format!("if {service} runs there, run and export it in another cluster; or, {unfence}");
         Some(FenceEffect { cause: describe_withdrawal(&fences)?, remedy })
@@ -99,9 +100,13 @@ impl GatewaySnapshot {
             return Some(fence.cause);
         }
         self.registry.exports().get(service)?;
+        describe_withdrawal(&self.recent_fences())
+    }
+
+    fn recent_fences(&self) -> Vec<Departed> {
         let mut fences = self.fenced_clusters();
         fences.retain(|fence| self.now.since(fence.at) < NOTED_FOR);
-        describe_withdrawal(&fences)
+        fences
     }
 }
 
