@@ -186,7 +186,8 @@ impl RoleSelection {
         if now.source.catalog.services.contains_key(&service.name) {
             return service.closes_connections().then_some(Self::Declared);
         }
-        let has_tcp = service.ports.iter().any(|port| matches!(port.protocol, AppProtocol::Tcp | AppProtocol::Detect));
+        // A port without a protocol is mostly HTTP, and a hidden failover is worse than a needless alert.
+        let has_tcp = service.ports.iter().any(|port| port.protocol == AppProtocol::Tcp);
         (has_tcp && service.remotes.len() > 1).then_some(Self::Possible)
     }
 }
