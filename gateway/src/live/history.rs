@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::{CallCounts, DURATION_BUCKETS, Edge};
+use isthmus_model::rules::telemetry::{CallCounts, DURATION_BUCKETS, Denial, Edge};
 
 use super::denials::{DENIALS_COUNTED_FOR, EdgeAccess};
 
@@ -84,7 +84,7 @@ struct Rings<const LENGTH: usize> {
     reporter: Arc<str>,
     fine: Ring<CallCounts, FINE_STEPS>,
     coarse: Ring<LongStep, LENGTH>,
-    /// Whether most calls were denied, in the last report with a call that did not fail.
+    /// Whether a policy denied most calls, in the last report with a call that did not fail.
     is_denied: Option<bool>,
 }
 
@@ -203,7 +203,9 @@ impl<const LENGTH: usize> TrafficHistory<LENGTH> {
         rings.coarse.spread(now, covers, STEP, |step, part, parts| step.add(&tally.part(part, parts)));
 
         if let answered @ 1.. = tally.count.saturating_sub(tally.failed) {
-            rings.is_denied = Some(tally.all_denied() > answered / 2);
+            // A bad token or a rate limit is no reason to open a policy.
+            let is_by_policy = tally.denials().any(|denial| denial == Denial::Policy);
+            rings.is_denied = Some(is_by_policy && tally.all_denied() > answered / 2);
         }
         if tally.all_denied() > 0 {
             self.denied_in = Some(number(now, FINE_STEP));
