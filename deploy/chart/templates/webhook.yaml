@@ -68,6 +68,7 @@ webhooks:
     failurePolicy: Fail
     timeoutSeconds: 15
     reinvocationPolicy: Never
+    # A dry run changes no object but the ticket that was made for it.
     sideEffects: None
     admissionReviewVersions: [v1]
 ---

@@ -80,6 +80,7 @@ async fn enforce(
         (&Method::POST, "/v1/tap") => ReadRequest::Tap(Box::new(read_json("tap", Ok(body.clone()))?)),
         // Tokens are not for readers, and the configuration can have credentials for proxies and collectors.
         (&Method::GET, "/v1/tokens" | "/v1/config" | "/v1/diagnosis") => return Err(ReadDenial::NeedsExec.into()),
+        (&Method::GET, "/v1/traffic") if head.uri.query().is_some() => ReadRequest::TrafficHistory,
         (&Method::GET, path) | (&Method::POST, path @ "/v1/view") => ReadRequest::Read(path),
         _ => return Err(ReadDenial::NeedsExec.into()),
     };
@@ -102,6 +103,8 @@ async fn enforce(
 enum ReadRequest<'a> {
     /// The state at this path.
     Read(&'a str),
+    /// The calls of the last 15 minutes. The gateway collects those of all namespaces, which is too costly for a team.
+    TrafficHistory,
     Explain(Box<ExplainRequest>),
     Tap(Box<TapRequest>),
 }
@@ -118,6 +121,7 @@ fn grant<'a>(scope: &'a ReadScope, request: &ReadRequest<'_>) -> Result<ReadGran
         (ReadScope::Namespace(own), ReadRequest::Explain(call)) => grant_within(own, &call.from.namespace),
 
         (ReadScope::Cluster, _) => Ok(ReadGrant::Whole),
+        (ReadScope::Namespace(own), ReadRequest::TrafficHistory) => Err(ReadDenial::NeedsCluster(own.clone())),
         (ReadScope::Namespace(own), ReadRequest::Read(path)) => match namespace_of_endpoints(path) {
             Some(namespace) => grant_within(own, &namespace),
             None => {

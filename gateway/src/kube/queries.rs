@@ -134,10 +134,11 @@ impl QueryWebhook {
         let text = review["object"]["spec"]["request"].as_str().ok_or(UnansweredQuery::Malformed)?;
         let query: QueryRequest = serde_json::from_str(text).map_err(|_| UnansweredQuery::Malformed)?;
 
+        // Count the query before its ticket is read, so that requests without one hold no more connections.
+        let _running = self.running.admit(&scope).ok_or(UnansweredQuery::Busy)?;
         let redeemed = timeout(REDEEM_WITHIN, self.redeem(scope, query.ticket, text)).await;
         let reader =
             redeemed.map_err(|_| UnansweredQuery::ApiServer("the API server does not answer".to_owned()))??;
-        let _running = self.running.admit(&reader.scope).ok_or(UnansweredQuery::Busy)?;
         let answer = self.ask(reader, query).await?;
         Ok(json!([{ "op": "add", "path": "/status", "value": answer }]))
     }

@@ -69,7 +69,16 @@ async fn no_reader_changes_anything_or_sees_tokens_or_recorded_paths() {
 #[tokio::test]
 async fn only_the_cluster_reader_sees_the_federation() {
     let world = World::sample();
-    for path in ["status", "clusters", "registry", "audit", "overview", "overview/services/shop/reviews", "graph"] {
+    for path in [
+        "status",
+        "clusters",
+        "registry",
+        "audit",
+        "overview",
+        "overview/services/shop/reviews",
+        "graph",
+        "traffic?history=true",
+    ] {
         let line = format!("GET /v1/{path}");
         assert_eq!(ask(&world, &ReadScope::Cluster, &line, &Value::Null).await.0, 200, "{path}");
         let (status, refusal) = ask(&world, &namespace("shop"), &line, &Value::Null).await;
