@@ -128,7 +128,7 @@ pub struct ClusterLoss {
     /// The services whose callers can reach ready instances only in this cluster.
     pub only_there: Vec<ServiceName>,
     /// The services that are ready elsewhere, but that some callers reach there only through this cluster's relays.
-    /// Those that it serves itself are in `only_there` too.
+    /// Services that this cluster also serves are in `only_there` too.
     #[serde(default)]
     pub only_through: Vec<ServiceName>,
     /// The services whose remaining instances would get more than twice their current load.

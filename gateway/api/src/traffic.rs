@@ -13,7 +13,7 @@ pub struct TrafficReport {
     pub step_seconds: u64,
     /// By caller and destination, the busiest first.
     pub calls: Vec<Calls>,
-    /// The same calls by route and gRPC method, as far as they have one. They have no version and no history.
+    /// The calls that have a route or a gRPC method, divided by both. These rows have no version and no history.
     #[serde(default)]
     pub operations: Vec<Calls>,
     /// Gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier version.

@@ -40,7 +40,7 @@ fn encode(claim: &ActorClaim) -> Option<HeaderValue> {
     HeaderValue::from_bytes(claim.to_header().as_bytes()).ok()
 }
 
-/// Returns the user's name in the cluster of `context`, which is asked once.
+/// Returns the user's name in the cluster of `context`. The API server's answer is cached for the process.
 async fn kubernetes_user(context: &str) -> Option<String> {
     static NAMES: Mutex<BTreeMap<String, Option<String>>> = Mutex::const_new(BTreeMap::new());
     let mut names = NAMES.lock().await;

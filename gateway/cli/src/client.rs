@@ -43,7 +43,7 @@ pub enum AdminAddress {
 }
 
 impl AdminAddress {
-    /// The kubeconfig's context, if the gateway is asked through Kubernetes.
+    /// The kubeconfig's context, for a gateway in Kubernetes.
     fn context(&self) -> Option<&str> {
         match self {
             Self::Context(context, _) => Some(context),
