@@ -142,7 +142,7 @@ pub(super) async fn take_over(
         let earlier = whole.audit().clone();
         let mut registry = whole.into_taken_over(signed.clone(), now)?;
         let node = context.node;
-        if let Some(by) = by.filter(|_| is_readable_by_all(&registry, node, &context.peer_protocols)) {
+        if let Some(by) = by.filter(|_| is_readable_by_all(&registry, node, &context.peer_protocols, now)) {
             registry.attribute_records_since(&earlier, &by);
         }
         let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();

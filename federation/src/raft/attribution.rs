@@ -3,17 +3,28 @@
 //! A gateway without protocol 7 cannot read a registry that has such a record. While one may have to, the command is
 //! written without its attribution, which is then only in the log of the gateway that took the command.
 
+use std::time::Duration;
+
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::token::Grant;
+use isthmus_model::value::time::UnixMillis;
 
 use super::protocol::{ATTRIBUTIONS, PeerProtocols};
 
+/// The time for which a fenced gateway counts, because its fence may be lifted. The fence of a retired cluster stays
+/// for ever, and must not keep names out of the audit log.
+const FENCE_GRACE_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
+
 /// Whether every gateway can read attributions, as far as gateway `own` knows.
-pub(crate) fn is_readable_by_all(registry: &Registry, own: NodeId, versions: &PeerProtocols) -> bool {
+pub(crate) fn is_readable_by_all(registry: &Registry, own: NodeId, versions: &PeerProtocols, now: UnixMillis) -> bool {
     let can_read = |id: &NodeId| *id == own || versions.version_of(*id) >= ATTRIBUTIONS;
-    registry.needs_protocol_7() || registry.nodes().keys().all(can_read)
+    let members = registry.clusters();
+    let departures = registry.departed().iter().filter(|(cluster, _)| !members.contains(cluster));
+    let recent = departures.filter(|(_, departure)| now.since(departure.at) < FENCE_GRACE_PERIOD);
+    let fenced = recent.flat_map(|(_, departure)| departure.nodes.keys());
+    registry.needs_protocol_7() || registry.nodes().keys().chain(fenced).all(can_read)
 }
 
 /// Whether the leader `own` may write `entry` with its attribution.
@@ -21,13 +32,13 @@ pub(super) fn may_write(registry: &Registry, entry: &RegistryEntry, own: NodeId,
     if registry.needs_protocol_7() {
         return true;
     }
-    if !is_readable_by_all(registry, own, versions) || is_plain_first_invitation(registry, entry) {
+    if !is_readable_by_all(registry, own, versions, entry.at) || is_plain_first_invitation(registry, entry) {
         return false;
     }
     let mut after = registry.clone();
     // Lifting a fence brings gateways back, whose versions count too.
     let plain = RegistryEntry { attribution: None, ..entry.clone() };
-    if after.apply(&plain).is_err() || !is_readable_by_all(&after, own, versions) {
+    if after.apply(&plain).is_err() || !is_readable_by_all(&after, own, versions, entry.at) {
         return false;
     }
     // An entry that leaves no record would make the Raft log unreadable, and the registry would not show that.
@@ -50,7 +61,6 @@ mod tests {
     use isthmus_model::registry::token::TokenId;
     use isthmus_model::value::blob::Blob;
     use isthmus_model::value::digest::Digest;
-    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -125,6 +135,18 @@ mod tests {
         let unfence = attributed(Command::Unfence { cluster: west() }, None);
         assert!(!may_write(&registry, &unfence, FOUNDER, &west_speaks(6)));
         assert!(may_write(&registry, &unfence, FOUNDER, &west_speaks(7)));
+    }
+
+    #[test]
+    fn attribution_waits_a_week_for_a_fenced_cluster_that_cannot_read_it() {
+        let mut registry = joined();
+        registry.apply(&plain(Command::Fence { cluster: west(), why: "lost".to_owned() })).expect("fenced");
+        let drain = attributed(Command::Drain { cluster: "us-east".parse().expect("valid"), draining: true }, None);
+        assert!(!may_write(&registry, &drain, FOUNDER, &west_speaks(6)));
+        assert!(may_write(&registry, &drain, FOUNDER, &west_speaks(7)));
+
+        let later = RegistryEntry { at: drain.at.saturating_add(FENCE_GRACE_PERIOD), ..drain };
+        assert!(may_write(&registry, &later, FOUNDER, &west_speaks(6)));
     }
 
     #[test]
