@@ -29,6 +29,8 @@ const METHODS_MAX: usize = 128;
 const FAILED_METHODS_MAX: usize = METHODS_MAX / 2;
 /// The time after which a method with a single call gives way to a new one. Its count has been scraped by then.
 const SINGLE_CALL_KEPT: Duration = Duration::from_secs(60);
+/// The idle time after which a method that has only failed gives way. The gateway's history is that long.
+const FAILED_METHOD_KEPT: Duration = Duration::from_secs(15 * 60);
 
 /// The evidence that a response gives for the existence of a gRPC method, from weak to strong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +72,8 @@ struct OperationTable {
 #[derive(Debug)]
 struct ListedMethod {
     evidence: MethodEvidence,
-    /// The time of the method's only call; `None` from the second call on.
-    only_call_at: Option<Instant>,
+    /// The time from which the method gives way to a new one. `None` once it has worked and was called again.
+    replaceable_at: Option<Instant>,
     series: Vec<OperationSeries>,
 }
 
@@ -187,26 +189,26 @@ impl OperationTable {
     fn note_method(&mut self, name: &str, evidence: MethodEvidence, now: Instant) -> bool {
         if let Some(method) = self.methods.get_mut(name) {
             method.evidence = method.evidence.max(evidence);
-            method.only_call_at = None;
+            method.replaceable_at = (method.evidence == MethodEvidence::Failed).then(|| now + FAILED_METHOD_KEPT);
             return true;
         }
         let is_admitted = evidence != MethodEvidence::None && self.make_room(evidence, now);
         if is_admitted {
-            self.methods.insert(name.into(), ListedMethod { evidence, only_call_at: Some(now), series: Vec::new() });
+            let replaceable_at = Some(now + SINGLE_CALL_KEPT);
+            self.methods.insert(name.into(), ListedMethod { evidence, replaceable_at, series: Vec::new() });
         }
         is_admitted
     }
 
-    /// Returns whether a method with this `evidence` has room, if necessary in the place of one that has no better
-    /// evidence, and a single old call. Only a server that answers every method reaches these limits by made-up ones.
+    /// Returns whether a method with this `evidence` has room, if necessary in the place of an idle one that has no
+    /// better evidence. Only a server that answers every method reaches these limits by made-up ones.
     fn make_room(&mut self, evidence: MethodEvidence, now: Instant) -> bool {
         let failed = self.methods.values().filter(|method| method.evidence == MethodEvidence::Failed).count();
         if self.methods.len() < METHODS_MAX && (evidence == MethodEvidence::Served || failed < FAILED_METHODS_MAX) {
             return true;
         }
-        let gives_way = |method: &ListedMethod| {
-            method.evidence <= evidence && method.only_call_at.is_some_and(|at| now >= at + SINGLE_CALL_KEPT)
-        };
+        let gives_way =
+            |method: &ListedMethod| method.evidence <= evidence && method.replaceable_at.is_some_and(|at| now >= at);
         self.methods.extract_if(|_, method| gives_way(method)).next().is_some()
     }
 

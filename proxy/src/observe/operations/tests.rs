@@ -71,6 +71,22 @@ fn server_that_fails_for_every_method_leaves_room_for_those_that_work() {
 }
 
 #[test]
+fn repeated_made_up_methods_give_way_to_a_failing_one_once_they_are_idle() {
+    let mut caller = Caller::new(1_000);
+    caller.call("/a.B/Broken", MethodEvidence::Failed);
+    caller.make_up_methods("MadeUp", MethodEvidence::Failed);
+    caller.make_up_methods("MadeUp", MethodEvidence::Failed);
+    caller.now += FAILED_METHOD_KEPT;
+    caller.call("/a.B/Broken", MethodEvidence::Failed);
+    caller.call("/a.B/Late", MethodEvidence::Failed);
+    assert!(caller.report().contains_key("a.B/Late"));
+
+    caller.make_up_methods("Further", MethodEvidence::Failed);
+    caller.call("/a.B/Broken", MethodEvidence::None);
+    assert!(caller.report().contains_key("a.B/Broken"), "a method that is called keeps its place");
+}
+
+#[test]
 fn server_that_serves_every_method_keeps_those_that_are_called_again() {
     let mut caller = Caller::new(1_000);
     caller.call("/a.B/Broken", MethodEvidence::Failed);
