@@ -34,8 +34,13 @@ impl ClusterRoles {
         self.roles.insert(cluster, ReplicationRole::Holder);
     }
 
-    /// Records which of the exporting clusters are `serving`. Returns those that have just handed over their role, which
-    /// none does unless `may_hand_over`.
+    /// Forgets the clusters that no longer export the service. One that only lacks a report keeps its role.
+    pub(super) fn retain(&mut self, exports: impl Fn(&ClusterName) -> bool) {
+        self.roles.retain(|cluster, _| exports(cluster));
+    }
+
+    /// Records which of the reporting clusters are `serving`. Returns those that have just handed over their role,
+    /// which none does unless `may_hand_over`.
     pub(super) fn update(
         &mut self,
         serving: &BTreeMap<&ClusterName, bool>,
@@ -49,10 +54,9 @@ impl ClusterRoles {
             && serving.values().any(|serves| *serves)
             && self.promoted_at.is_some_and(|at| now.since(at) < HANDOVER_WITHIN);
 
-        let before = std::mem::take(&mut self.roles);
         let mut handed_over = Vec::new();
         for (&cluster, &serves) in serving {
-            let role = match before.get(cluster) {
+            let role = match self.roles.get(cluster) {
                 _ if serves => ReplicationRole::Holder,
                 Some(ReplicationRole::Holder) if has_successor => {
                     handed_over.push(cluster.clone());
@@ -106,5 +110,18 @@ mod tests {
         let mut restarted = ClusterRoles::default();
         restarted.restore_loss("east".parse().expect("valid"));
         assert_eq!(play(restarted, &[(0, false, true)]), "");
+    }
+
+    #[test]
+    fn cluster_keeps_its_role_without_a_report_but_not_without_its_export() {
+        let [east, west] = ["east", "west"].map(|name| name.parse::<ClusterName>().expect("valid"));
+        for (still_exports, is_replica) in [(true, false), (false, true)] {
+            let mut roles = ClusterRoles::default();
+            roles.update(&[(&east, true), (&west, true)].into(), true, UnixMillis(0));
+            roles.retain(|cluster| still_exports || *cluster == west);
+            roles.update(&[(&west, true)].into(), true, UnixMillis(1));
+            roles.update(&[(&east, false), (&west, true)].into(), true, UnixMillis(2));
+            assert_eq!(roles.is_replica(&east), is_replica);
+        }
     }
 }
