@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_api as api;
+use isthmus_model::rules::telemetry::Edge;
 use isthmus_model::service::AppProtocol;
 
 use super::overloads::overloads;
@@ -36,7 +37,7 @@ pub(super) async fn add_reports(
     let service = endpoints.service.clone();
     let own = &state.config.cluster;
     let lookback = Lookback::Last(MEASURED_OVER);
-    let (overloads, observed, ()) = tokio::join!(
+    let (overloads, mut observed, ()) = tokio::join!(
         overloads(state, &now.registry, [&service]),
         observe(state, &lookback, |cluster| cluster == own),
         add_moved_calls(state, endpoints)
@@ -44,8 +45,11 @@ pub(super) async fn add_reports(
     measure(now, endpoints, &observed.entries);
 
     if !has_named_port && endpoints.measured_calls.is_none() && endpoints.moved.is_empty() {
-        let ports = now.snapshot.services.get(&service).into_iter().flat_map(|service| &service.ports);
-        let departing = ports.skip(1).take(PORTS_TRIED_MAX).find_map(|port| {
+        let mut ports = now.snapshot.services.get(&service).into_iter().flat_map(|service| &service.ports);
+        // Calls that the first port may have received say nothing about another port.
+        let first = ports.next();
+        observed.entries.retain(|one| first.is_some_and(|port| !may_carry(port.protocol, &one.edge)));
+        let departing = ports.take(PORTS_TRIED_MAX).find_map(|port| {
             let mut other = now.endpoints(&service, Some(port.port)).ok()?;
             measure(now, &mut other, &observed.entries);
             other.measured_calls.is_some().then_some(other)
@@ -65,16 +69,19 @@ async fn add_moved_calls(state: &AdminState, endpoints: &mut api::Endpoints) {
     endpoints.silent_gateways = moved.silent;
 }
 
-/// Compares the planned shares with this cluster's calls. Reports have no ports, so only the protocol tells one port's
-/// calls from those of others.
+/// Whether a port with this `protocol` may have got the calls of `edge`. Reports have no ports.
+fn may_carry(protocol: AppProtocol, edge: &Edge) -> bool {
+    protocol == AppProtocol::Detect || protocol.is_http() != edge.is_tcp
+}
+
+/// Compares the planned shares with this cluster's calls.
 fn measure(now: &GatewaySnapshot, endpoints: &mut api::Endpoints, observed: &[Observed]) {
     let port = now.snapshot.services.get(&endpoints.service).and_then(|service| service.port(endpoints.port?));
     let Some(protocol) = port.map(|port| port.protocol) else { return };
     let name = endpoints.service.to_string();
     let mut calls: BTreeMap<&str, u32> = BTreeMap::new();
     for Observed { edge, present, .. } in observed {
-        let fits_port = protocol == AppProtocol::Detect || protocol.is_http() != edge.is_tcp;
-        if fits_port && *edge.service == *name && *edge.source_cluster == *now.config.cluster.as_str() {
+        if may_carry(protocol, edge) && *edge.service == *name && *edge.source_cluster == *now.config.cluster.as_str() {
             let sum = calls.entry(&*edge.cluster).or_default();
             *sum = sum.saturating_add(present.count);
         }
@@ -128,9 +135,16 @@ fn divide(share: f64, destinations: &mut [&mut api::Destination]) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use isthmus_model::rules::telemetry::CallCounts;
+    use isthmus_model::service::Endpoint;
+    use isthmus_model::value::time::UnixMillis;
+    use isthmus_model::view::Service;
     use serde_json::json;
 
     use super::*;
+    use crate::state::fixture::World;
 
     /// Returns the shares of two instances in `east` and a gateway of `west`, after these calls to the two clusters.
     fn shares(planned: [u32; 3], calls: [u32; 2], are_moved: bool) -> Vec<u32> {
@@ -163,5 +177,31 @@ mod tests {
         assert_eq!(shares([500, 500, 0], [1, 2], false), [500, 500, 0]);
         assert_eq!(shares([500, 500, 0], [970, 30], false), [500, 500, 0]);
         assert_eq!(shares([250, 250, 500], [14, 6], false), [250, 250, 500]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_port_with_another_plan_gets_no_shares_from_the_first_ports_calls() {
+        let world = World::sample();
+        let mut now = world.state.read(UnixMillis(0));
+        let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
+        let name = service.name.clone();
+        let first = service.ports[0].clone();
+        let mut idle = first.clone();
+        idle.port = 9090;
+        // Only the other cluster serves the idle port.
+        let without_idle_port =
+            |one: &Endpoint| Endpoint { ready: true, ports: [(first.port, 80)].into(), ..one.clone() };
+        service.endpoints = service.endpoints.iter().map(without_idle_port).collect();
+        service.remotes[0].ports = vec![first.port, idle.port];
+        service.ports = vec![first.clone(), idle];
+        Arc::make_mut(&mut now.snapshot).services.insert(name.clone(), Arc::new(service));
+
+        let here = || "us-east".into();
+        let edge = Edge { service: "shop/reviews".into(), source_cluster: here(), cluster: here(), ..Edge::default() };
+        let calls = CallCounts { count: 100, ..CallCounts::default() };
+        world.state.live.record_calls("sidecar", Duration::from_secs(1), [(edge, calls)]);
+        let mut endpoints = now.endpoints(&name, None).expect("known");
+        add_reports(&world.state, &now, &mut endpoints, false).await;
+        assert_eq!((endpoints.port, endpoints.measured_calls), (Some(first.port), None));
     }
 }
