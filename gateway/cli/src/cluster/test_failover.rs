@@ -49,6 +49,9 @@ struct FailoverReport {
     trials: Vec<Trial>,
     /// The calls that could not be tried, each with the reason.
     not_tried: BTreeSet<String>,
+    /// The ingresses that lack a route which other ingresses have. They may serve other hosts.
+    #[serde(default)]
+    unrouted: BTreeSet<String>,
     /// The number of calls that never fail over, such as most calls to cluster-local names.
     staying: usize,
 }
@@ -79,6 +82,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     while let Some(part) = parts.next().await.transpose()? {
         report.trials.extend(part.trials);
         report.not_tried.extend(part.not_tried);
+        report.unrouted.extend(part.unrouted);
         report.staying += part.staying;
     }
     report.not_tried.extend(examples.gaps.iter().cloned());
@@ -196,11 +200,26 @@ async fn calls_at_other_ingresses(
     }
 
     // An ingress without a route to the service may be meant for other hosts. It counts only if no other is left.
-    let copies = if routed.is_empty() { copies_in(Some(&examples.ingress_clusters), &call) } else { routed };
+    if !routed.is_empty() {
+        report.unrouted.extend(describe_unrouted(example, examples));
+        return Ok(routed);
+    }
+    let copies = copies_in(Some(&examples.ingress_clusters), &call);
     if copies.is_empty() {
         report.not_tried.insert(format!("{}: no other cluster is known to have an ingress", describe_call(example)));
     }
     Ok(copies)
+}
+
+/// Names the ingresses without a route to the service of an external request.
+fn describe_unrouted(call: &ExplainRequest, examples: &CallExamples) -> Option<String> {
+    let host = &call.external_request()?.host;
+    let unrouted = examples.ingress_clusters.difference(examples.ingresses.get(&call.to)?);
+    let clusters = Vec::from_iter(unrouted.map(ClusterName::as_str)).join(", ");
+    let to = &call.to;
+    (!clusters.is_empty()).then(|| {
+        format!("no route to {to} at the ingress of {clusters}: check that DNS sends no clients of {host} there")
+    })
 }
 
 /// Returns copies of `call` that originate in the other `clusters`, as if its own were lost.
@@ -251,7 +270,10 @@ fn describe_call(call: &ExplainRequest) -> String {
 }
 
 /// Lists the calls that would fail, by lost cluster. `own` is the cluster that the command asks.
-fn describe_report(FailoverReport { trials, not_tried, staying }: &FailoverReport, own: &ClusterName) -> String {
+fn describe_report(
+    FailoverReport { trials, not_tried, unrouted, staying }: &FailoverReport,
+    own: &ClusterName,
+) -> String {
     let mut lines = Vec::new();
     for lost in BTreeSet::from_iter(trials.iter().filter_map(|trial| trial.call.without.as_ref())) {
         let of_loss = || trials.iter().filter(|trial| trial.call.without.as_ref() == Some(lost));
@@ -281,6 +303,33 @@ fn describe_report(FailoverReport { trials, not_tried, staying }: &FailoverRepor
     lines.extend(
         (*staying > 0).then(|| format!("calls that stay in their own cluster, and cannot fail over: {staying}")),
     );
+    lines.extend(unrouted.iter().map(|ingresses| format!("note: {ingresses}")));
     lines.extend(not_tried.iter().map(|gap| format!("not tried: {gap}")));
     lines.iter().map(|line| printable(line) + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ingress_without_the_route_is_named_although_a_third_one_has_it() {
+        let request = json!({ "scheme": "http", "host": "example.com", "port": 80, "path": "/" });
+        let call = json!({
+            "from": "isthmus-system/ingress", "to": "shop/web", "method": "GET", "path": "/", "send": false,
+            "local": false, "cluster": "east", "entry": { "ingress": { "gateways": "-", "request": request } },
+        });
+        let call: ExplainRequest = serde_json::from_value(call).expect("valid");
+        let note = |with_ingress: &[&str]| {
+            let examples = json!({
+                "calls": [], "workloads": {}, "gaps": [], "ingresses": { "shop/web": ["east", "west"] },
+                "ingress_clusters": with_ingress,
+            });
+            describe_unrouted(&call, &serde_json::from_value(examples).expect("valid"))
+        };
+        assert_eq!(note(&["east", "west"]), None);
+        let expected =
+            "no route to shop/web at the ingress of north: check that DNS sends no clients of example.com there";
+        assert_eq!(note(&["east", "north", "west"]).as_deref(), Some(expected));
+    }
 }
