@@ -46,7 +46,7 @@ pub(super) async fn tap(
         let details = json!({ "service": service, "from": tap.source, "filter": tap.filter, "headers": tap.headers });
         audit::log_request("tap", &details, &by);
     };
-    let own = state.live.orders().tap_and_report_start(&service, tap.clone(), log_start)?;
+    let own = state.live.orders().tap(&service, tap.clone(), log_start)?;
     let own = Watched { sidecars: watchable(&state, &service), ..own };
     let others = match &state.others {
         Some(others) => others.tap_siblings(&service, &tap).await.entries,

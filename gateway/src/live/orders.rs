@@ -89,21 +89,12 @@ pub struct Ordered {
 }
 
 impl ObserveOrders {
-    /// Starts or continues a tap on a service's instances. Returns the records since the last poll.
+    /// Starts or continues a tap on a service's instances, and calls `on_start` if it is new. Returns the records since
+    /// the last poll.
     ///
     /// # Errors
     /// [`OrderError`].
-    pub fn tap(&self, service: &ServiceName, tap: Tap) -> Result<Watched, OrderError> {
-        self.tap_and_report_start(service, tap, || ())
-    }
-
-    /// Like [`tap`](Self::tap), and calls `on_start` if the tap is new.
-    pub(crate) fn tap_and_report_start(
-        &self,
-        service: &ServiceName,
-        tap: Tap,
-        on_start: impl FnOnce(),
-    ) -> Result<Watched, OrderError> {
+    pub fn tap(&self, service: &ServiceName, tap: Tap, on_start: impl FnOnce()) -> Result<Watched, OrderError> {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.taps.retain(|_, running| running.asked + ASKED_WITHIN > now);
@@ -202,7 +193,7 @@ mod tests {
         let listed = Arc::make_mut(view.services.get_mut(&service).expect("known"));
         Arc::make_mut(&mut listed.endpoints)[0].unconfirmed = true;
         let address = listed.endpoints[0].address;
-        orders.tap(&service, Tap::default()).expect("room");
+        orders.tap(&service, Tap::default(), || ()).expect("room");
         assert_eq!(orders.of(&view, &workload("bank"), address), Ordered::default());
         assert_eq!(orders.of(&view, &workload("shop"), address).taps.len(), 1);
     }
@@ -216,15 +207,15 @@ mod tests {
         let view = World::sample().state.snapshots.borrow().clone();
         let id = workload("shop");
         let tap = || Tap { id: 1, filter: "all".to_owned(), ..Tap::default() };
-        orders.tap(&service, tap()).expect("room");
+        orders.tap(&service, tap(), || ()).expect("room");
         orders.log(&service, LogFilter::All, Duration::from_secs(60)).expect("room");
         assert_eq!(orders.of(&view, &id, elsewhere), Ordered::default());
         let ordered = orders.of(&view, &id, here);
         assert!(ordered.taps == [tap()] && ordered.logged == Some(LogFilter::All));
         orders.take(here, vec![Tapped { id: 1, records: vec![vec![7]], seen: 3 }]);
         let other = "bank/ledger".parse().expect("valid");
-        assert_eq!(orders.tap(&other, tap()), Err(OrderError::OtherService));
-        let seen = orders.tap(&service, tap()).expect("it runs");
+        assert_eq!(orders.tap(&other, tap(), || ()), Err(OrderError::OtherService));
+        let seen = orders.tap(&service, tap(), || ()).expect("it runs");
         assert_eq!((seen.records.len(), seen.seen, seen.answered), (1, 3, 1));
         tokio::time::advance(ASKED_WITHIN).await;
         assert!(orders.of(&view, &id, here).taps.is_empty(), "nobody asks for it any more");
@@ -236,10 +227,10 @@ mod tests {
     fn at_most_eight_taps_of_a_namespace_run_at_once() {
         let orders = ObserveOrders::default();
         let service = "shop/reviews".parse::<ServiceName>().expect("valid");
-        let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }).map(drop);
+        let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }, || ()).map(drop);
         assert!((0..8).all(|id| begin(id).is_ok()) && begin(3).is_ok());
         assert_eq!(begin(9), Err(OrderError::TooManyTaps));
         let other = "bank/ledger".parse().expect("valid");
-        assert!(orders.tap(&other, Tap { id: 9, ..Tap::default() }).is_ok());
+        assert!(orders.tap(&other, Tap { id: 9, ..Tap::default() }, || ()).is_ok());
     }
 }

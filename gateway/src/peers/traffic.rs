@@ -146,7 +146,7 @@ impl Traffic for TrafficService {
         self.require_same_cluster(&request)?;
         let WatchRequest { service, tap } = request.into_inner();
         let service = parse::<ServiceName>("service", &service)?;
-        let watched = self.live.orders().tap(&service, tap.unwrap_or_default());
+        let watched = self.live.orders().tap(&service, tap.unwrap_or_default(), || ());
         let watched = watched.map_err(|error| Status::resource_exhausted(error.to_string()))?;
         Ok(Response::new(Watched { sidecars: self.count_reporting_sidecars(&service), ..watched }))
     }
