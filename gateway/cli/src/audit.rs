@@ -7,8 +7,8 @@ use super::cluster::{describe_role, describe_terms};
 use super::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
-The federation keeps the last thousand records. A user is proven if the gateway has verified the name,
-and claimed if the command has only stated it. Backups and taps are in the gateways' logs.
+The federation keeps the last thousand records. A user is proven if the gateway has verified the
+name, and claimed if the command has only stated it. Backups and taps are in the gateways' logs.
 
 Examples:
   isthmus audit list

@@ -12,8 +12,8 @@ use super::table::Table;
 use super::{Asker, CliError, Output, notify};
 
 pub(super) const EXAMPLES: &str = "\
-A second table divides the calls by route and gRPC method, the worst first. DENIED shows the calls that the mesh itself
-denies; they are no errors.
+A second table divides the calls by route and gRPC method, the worst first. DENIED shows the calls
+that the mesh itself denies; they are no errors.
 
 Examples:
   isthmus top
