@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::telemetry::Edge;
+use isthmus_model::service::{Endpoint, TrafficClaim};
+use isthmus_model::view::Service;
 
 /// The time for which a denial is shown. It covers two reports of a data plane.
 pub(crate) const DENIALS_COUNTED_FOR: Duration = Duration::from_secs(20);
@@ -34,10 +36,21 @@ pub(crate) struct UnevenDenial {
     pub(crate) usual: String,
 }
 
-/// Lists the uneven denials. `is_exported_here` says whether the callers' cluster has a service itself.
+/// Whether calls leave this cluster because it has lost its instances of `service`. Calls pass a standby or a replica
+/// on an ordinary day too, so nothing shows that it would admit the caller.
+pub(super) fn has_lost_instances(service: &Service) -> bool {
+    let is_standby = service.steering().is_some_and(|steering| {
+        let rank = |cluster| TrafficClaim::rank(steering.for_cluster(cluster).claim);
+        service.remotes.iter().any(|remote| rank(Some(&remote.cluster.name)) < rank(None))
+    });
+    let has_instance = service.endpoints.iter().any(Endpoint::has_healthy_port);
+    service.exported_here && !has_instance && !is_standby && !service.closes_connections()
+}
+
+/// Lists the uneven denials. `has_lost_instances` is about the callers' cluster.
 pub(super) fn uneven_denials(
     access: &[EdgeAccess<'_>],
-    is_exported_here: impl Fn(&ServiceName) -> bool,
+    has_lost_instances: impl Fn(&ServiceName) -> bool,
 ) -> BTreeSet<UnevenDenial> {
     let mut by_caller: BTreeMap<_, Vec<&EdgeAccess<'_>>> = BTreeMap::new();
     for one in access.iter().filter(|one| !one.edge.source.is_empty() && !one.edge.cluster.is_empty()) {
@@ -49,7 +62,7 @@ pub(super) fn uneven_denials(
         let denies = |cluster: &str| edges.iter().any(|one| one.is_denied && *one.edge.cluster == *cluster);
         for EdgeAccess { edge, .. } in edges.iter().filter(|one| one.is_denied && one.denied_lately >= DENIALS_MIN) {
             let Ok(service) = edge.service.parse() else { continue };
-            let own = is_exported_here(&service).then_some(&*edge.source_cluster);
+            let own = has_lost_instances(&service).then_some(&*edge.source_cluster);
             let candidates = edges.iter().map(|one| &*one.edge.cluster).chain(own);
             let Some(usual) = candidates.filter(|cluster| !denies(cluster)).min() else { continue };
             let caller = edge.source.to_string();
@@ -61,10 +74,15 @@ pub(super) fn uneven_denials(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use isthmus_model::view::{ClusterSteering, Steering};
+
     use super::*;
+    use crate::state::fixture::World;
 
     /// Returns the denying and the usual cluster, for a caller in `east` with these denials by cluster.
-    fn found(denials: &[(&str, u32)], is_exported_here: bool) -> Vec<[String; 2]> {
+    fn found(denials: &[(&str, u32)], has_lost_instances: bool) -> Vec<[String; 2]> {
         let edge = |cluster: &str| Edge {
             source: "shop/web".into(),
             source_cluster: "east".into(),
@@ -75,7 +93,7 @@ mod tests {
         let edges: Vec<_> = denials.iter().map(|(cluster, denied)| (edge(cluster), *denied)).collect();
         let access =
             edges.iter().map(|(edge, denied)| EdgeAccess { edge, is_denied: *denied > 0, denied_lately: *denied });
-        let uneven = uneven_denials(&access.collect::<Vec<_>>(), |_| is_exported_here);
+        let uneven = uneven_denials(&access.collect::<Vec<_>>(), |_| has_lost_instances);
         uneven.into_iter().map(|one| [one.denying, one.usual]).collect()
     }
 
@@ -92,5 +110,21 @@ mod tests {
         assert!(found(&[("east", 1), ("west", 50)], true).is_empty());
         assert!(found(&[("east", 0), ("west", DENIALS_MIN - 1)], true).is_empty());
         assert!(found(&[("east", 0), ("", 50)], true).is_empty(), "the caller's own rate limit");
+    }
+
+    #[test]
+    fn own_cluster_is_the_usual_one_only_after_it_has_lost_its_instances() {
+        let view = World::sample().state.snapshots.borrow().clone();
+        let mut service = Service::clone(view.service("shop", "reviews").expect("known"));
+        assert!(!has_lost_instances(&service), "a cluster with instances that gets no call is evacuated, or a standby");
+
+        service.endpoints = Default::default();
+        assert!(has_lost_instances(&service));
+
+        for (priority, expected) in [(1, true), (2, false)] {
+            let own = Some(ClusterSteering { claim: Some(TrafficClaim::Priority(priority)), evacuated_permille: 0 });
+            service.steering = Some(Arc::new(Steering { own, ..Steering::default() }));
+            assert_eq!(has_lost_instances(&service), expected, "priority {priority}");
+        }
     }
 }

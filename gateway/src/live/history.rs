@@ -443,4 +443,15 @@ mod tests {
             assert!(history.edges.len() == limit && !history.edges.contains_key(&edge(limit)));
         }
     }
+
+    #[test]
+    fn only_a_policy_marks_an_edge_as_denied() {
+        for (place, denial) in Denial::ALL.into_iter().enumerate() {
+            let mut history = TrafficHistory::<EDGE_STEPS>::default();
+            let mut counts = CallCounts { count: 9, ..CallCounts::default() };
+            counts.denied[place] = 9;
+            history.add("a", SECOND, SECOND, edge(1), &counts);
+            assert_eq!(history.access(SECOND)[0].is_denied, denial == Denial::Policy, "{denial:?}");
+        }
+    }
 }

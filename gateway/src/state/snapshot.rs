@@ -53,7 +53,7 @@ pub(crate) use routes::route_object;
 use super::{AdminState, ReplicasReader};
 use crate::expiry::HeldCertificates;
 use crate::fetch::problems::FetchProblem;
-use crate::live::UnevenDenial;
+use crate::live::Live;
 use crate::paths::PathReport;
 use crate::probe::unchecked_instances;
 use crate::vips::BoundListeners;
@@ -83,8 +83,8 @@ pub(crate) struct GatewaySnapshot {
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
     empty_services: Vec<ServiceName>,
-    /// Clusters that deny calls which another cluster would serve.
-    uneven_denials: BTreeSet<UnevenDenial>,
+    /// The recent calls. Only `problems` reads them, because a scan is costly.
+    live: Live,
     paths: Arc<PathReport>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
@@ -115,7 +115,7 @@ impl AdminState {
         GatewaySnapshot {
             config: self.config.clone(),
             empty_services: self.empty_services.still_without_instances(&snapshot),
-            uneven_denials: self.live.uneven_denials(&snapshot),
+            live: self.live.clone(),
             snapshot,
             registry: self.registry.borrow().clone(),
             status: self.status.borrow().clone(),
@@ -261,6 +261,7 @@ impl GatewaySnapshot {
             let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
             problem(format!("cluster {name}"), "warning", &why)
         });
+        let uneven_denials = self.live.uneven_denials(&self.snapshot);
         let others = registry
             .chain(self.outage_problems())
             .chain(self.inbound_reachability_problems())
@@ -272,7 +273,7 @@ impl GatewaySnapshot {
             .chain(ports::port_problems(self.exhausted_ports, &self.sidecars_without_ports))
             .chain(self.missing_addresses())
             .chain(empty)
-            .chain(self.uneven_denials.iter().map(denials::denial_problem))
+            .chain(uneven_denials.iter().map(denials::denial_problem))
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {
             let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");
