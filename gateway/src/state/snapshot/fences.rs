@@ -115,3 +115,32 @@ fn describe_withdrawal(fences: &[Departed]) -> Option<String> {
     let verb = if fences.len() == 1 { "is" } else { "are" };
     (!fences.is_empty()).then(|| format!("{names} {verb} fenced, and a fence withdraws a cluster's exports"))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::SystemTime;
+
+    use isthmus_model::registry::command::{Command, RegistryEntry};
+
+    use super::*;
+    use crate::state::fixture::World;
+
+    #[test]
+    fn fence_is_blamed_for_a_missing_export_only_for_a_week_and_never_for_a_local_service() {
+        let world = World::sample();
+        let mut now = world.state.read(SystemTime::now().into());
+        let service: ServiceName = "shop/reviews".parse().expect("valid");
+        let fence = Command::Fence { cluster: "us-west".parse().expect("valid"), why: "stolen".to_owned() };
+        for command in [fence, Command::WithdrawExport { service: service.clone() }] {
+            let entry = RegistryEntry::new(now.config.cluster.clone(), now.now, command);
+            Arc::make_mut(&mut now.registry).apply(&entry).expect("accepted");
+        }
+        assert!(now.fence_on(&service).is_none(), "this cluster has the service");
+
+        Arc::make_mut(&mut now.source).catalog = Arc::default();
+        assert!(now.fence_on(&service).is_some());
+        now.now = now.now.saturating_add(NOTED_FOR);
+        assert!(now.fence_on(&service).is_none());
+    }
+}
