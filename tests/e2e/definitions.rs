@@ -93,6 +93,10 @@ async fn deleted_definitions_are_named_with_their_remedy_until_they_return() {
     for text in ["error: the CRD of ServiceExport", "apply the ServiceExports again", "warning: the CRD of Authoriz"] {
         assert!(problems.contains(text), "{problems}");
     }
+    assert!(
+        east.cli_output("problem list -n shop").await.contains("the CRD of ServiceExport"),
+        "it concerns all teams"
+    );
     let status = east.cli_output("status").await;
     assert!(status.contains("the CRD of ServiceExport (multicluster.x-k8s.io) is missing"), "{status}");
 

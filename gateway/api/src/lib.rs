@@ -401,13 +401,18 @@ pub struct Problems {
 }
 
 impl Problems {
-    /// Keeps the problems of a namespace's objects, services and workloads.
+    /// Keeps the problems of a namespace's objects, services and workloads. A missing CRD concerns every namespace.
     #[must_use]
     pub fn of_namespace(mut self, namespace: &Label) -> Self {
-        self.problems.retain(|problem| problem.namespace() == Some(namespace.as_str()));
+        self.problems.retain(|problem| {
+            problem.namespace() == Some(namespace.as_str()) || problem.about.as_deref() == Some(ABOUT_DEFINITIONS)
+        });
         Self { problems: self.problems, suppressed: 0 }
     }
 }
+
+/// The [subject](Problem::about) of a missing CustomResourceDefinition.
+pub const ABOUT_DEFINITIONS: &str = "CRDs";
 
 /// One problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -286,7 +286,10 @@ impl GatewaySnapshot {
         let unchecked = unchecked_instances(&self.catalog);
         let others = others.chain(unchecked.map(|(name, why)| problem(format!("service {name}"), "error", &why)));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
-            about: is_api.then(|| "kubernetes".to_owned()),
+            about: match problem.cause {
+                Some(ProblemCause::MissingDefinition) => Some(api::ABOUT_DEFINITIONS.to_owned()),
+                _ => is_api.then(|| "kubernetes".to_owned()),
+            },
             file: problem.file.clone(),
             line: problem.line,
             object: problem.object.as_ref().map(ToString::to_string),

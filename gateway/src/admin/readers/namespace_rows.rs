@@ -65,3 +65,33 @@ fn proxies(Proxies { mut proxies, silent_gateways }: Proxies, namespace: &Label)
     proxies.retain(|proxy| is_in(&proxy.workload, namespace));
     Proxies { proxies, silent_gateways }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns `field` of each row of the list `name` that the namespace `shop` gets.
+    fn kept(name: &str, all: &Value, field: &str) -> Vec<Value> {
+        let filter = filter_for(&format!("/v1/{name}")).expect("a filter");
+        let Json(rows) = filter(all.to_string().as_bytes(), &"shop".parse().expect("valid")).expect("valid");
+        rows[name].as_array().expect("a list").iter().map(|row| row[field].clone()).collect()
+    }
+
+    #[test]
+    fn events_and_problems_of_other_namespaces_and_of_clusters_are_removed() {
+        let events = [Some("shop/web"), Some("shops/web"), Some("bank/shop"), None].map(|service| {
+            json!({
+                "service": service, "kind": "failover", "severity": "notice", "text": "", "detail": "",
+                "count": 1, "at": 0, "last_at": 0,
+            })
+        });
+        assert_eq!(kept("events", &json!({ "events": events }), "service"), ["shop/web"]);
+
+        let subjects = ["service shop/web", "service bank/shop", "cluster shop", "gateway shop/gw-1", "CRDs"];
+        let problems = subjects.map(|about| json!({ "about": about, "severity": "error", "reason": "" }));
+        let problems = json!({ "problems": problems, "suppressed": 0 });
+        assert_eq!(kept("problems", &problems, "about"), ["service shop/web", "CRDs"]);
+    }
+}
