@@ -32,6 +32,9 @@ const NO_TOKEN: u32 = 401;
 /// The status of a dry run whose call depends on an external authorization service, which a dry run does not ask.
 const DEPENDS: u32 = 202;
 
+/// The step that is about the caller alone.
+const CALLER_STEP: &str = "catalog";
+
 /// The remedy for a call that data residency leaves without an instance.
 const WITHIN_RESIDENCY: &str =
     "use instances in a cluster that the rule allows, or change `data_residency`: see docs/how-to/data-residency.md";
@@ -70,7 +73,7 @@ use StepResult::{Bad, Good, Untried};
 pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     let way: [(&str, &dyn Fn() -> StepResult); 7] = [
         ("name", &|| facts.check_name()),
-        ("catalog", &|| facts.check_sidecar()),
+        (CALLER_STEP, &|| facts.check_sidecar()),
         ("route", &|| facts.check_route()),
         ("gateway", &|| facts.check_gateway()),
         ("identity", &|| facts.check_identity()),
@@ -100,6 +103,25 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     let clusters = facts.serving_clusters();
     let relays = clusters.iter().filter_map(|cluster| facts.now.sole_relay_to(cluster)).cloned().collect();
     Explanation { works: remedy.is_none() && is_known, steps, remedy, clusters, relays }
+}
+
+/// Keeps only the verdicts of the steps that are about the called service: for a team that does not call it.
+pub(crate) fn without_details(mut explanation: Explanation, asked: &ExplainRequest) -> Explanation {
+    let ExplainRequest { from, to, .. } = asked;
+    for step in explanation.steps.iter_mut().filter(|step| step.name != CALLER_STEP) {
+        step.text = match step.state {
+            StepState::Good => "passed".to_owned(),
+            StepState::Untried => "not tried".to_owned(),
+            StepState::Bad => {
+                let owners = &to.namespace;
+                let remedy =
+                    format!("check the name, call it from {from} and ask again, or ask the owners of {owners}");
+                explanation.remedy = Some(remedy);
+                format!("failed; only the callers of {to} get details")
+            }
+        };
+    }
+    Explanation { clusters: BTreeSet::new(), relays: BTreeSet::new(), ..explanation }
 }
 
 /// Whether `name`, which is `NAMESPACE/NAME`, is in the `readable` namespace. Without one, all names are.

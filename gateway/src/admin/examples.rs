@@ -66,14 +66,18 @@ pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
     all
 }
 
+/// Asks a sidecar for its examples. It also sets `wants_view`, so that an older sidecar without `wants_calls` does not
+/// treat the question as a dry run.
+pub(super) fn examples_question() -> DryRun {
+    DryRun { wants_calls: true, wants_view: true, ..DryRun::default() }
+}
+
 /// Returns the examples of this gateway and its sidecars.
 pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
     let view = state.snapshots.borrow().clone();
     let cluster = &state.config.cluster;
     let deadline = Instant::now() + QUERY_TIMEOUT;
-    // Also set `wants_view`, so that an older sidecar without `wants_calls` does not treat the query as a request to
-    // dry-run.
-    let question = &DryRun { wants_calls: true, wants_view: true, ..DryRun::default() };
+    let question = &examples_question();
     let mut gathered = ExampleCollector::default();
     let mut running: Vec<WorkloadName> =
         view.services.values().filter(|one| !one.endpoints.is_empty()).map(|one| as_caller(one)).collect();

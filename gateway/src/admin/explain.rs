@@ -11,22 +11,28 @@ use axum::{Extension, Json};
 use isthmus_api::{EntryPoint, ExplainRequest, Explanation, Proxies, Proxy};
 use isthmus_model::health::Reach;
 use isthmus_model::name::Label;
+use isthmus_model::rules::telemetry::Edge;
 use isthmus_model::service::AppProtocol;
 use isthmus_proxy::listeners::OutboundPolicy;
 use isthmus_wire::observe::{Cause, DryRun, DryRunResult};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::examples::examples_question;
 use super::failure::{AdminError, read_json};
 use super::remote::PeerQuery;
 use super::route_notes::bypassed_routes;
-use super::traffic::{moved_calls, proxies};
+use super::traffic::{moved_calls, observe, proxies};
 use crate::explain::{self, ExplainedCaller, Facts, OutboundHop, RoutedRequest};
 use crate::kube::{KubernetesReader, look_up};
+use crate::live::Lookback;
 use crate::state::AdminState;
 
 /// The timeout for the sidecar's result; longer than the sidecar's own.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The time for which a reported call counts as current: two reports of a data plane.
+const CALLED_WITHIN: Duration = Duration::from_secs(20);
 
 /// How long to wait for a pod of this cluster to accept or refuse a test connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -138,7 +144,7 @@ async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest, readable: O
         Some(((service, port), sidecar)) => moved_calls(state, &service, port, Some(sidecar.address)).await.entries,
         None => Vec::new(),
     };
-    explain::explain(&Facts {
+    let explanation = explain::explain(&Facts {
         now: &now,
         asked,
         caller: &caller,
@@ -148,7 +154,33 @@ async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest, readable: O
         dry_run_result,
         moved_calls: moved,
         bypassed_routes: bypassed,
-    })
+    });
+
+    let is_foreign = readable.is_some_and(|own| *own != asked.to.namespace);
+    if is_foreign && !is_callee(state, &caller, asked).await {
+        return explain::without_details(explanation, asked);
+    }
+    explanation
+}
+
+/// Whether the caller's namespace calls the service: now, as `top` shows it, or earlier through the data plane that
+/// makes the dry run.
+async fn is_callee(state: &AdminState, caller: &ExplainedCaller<'_>, asked: &ExplainRequest) -> bool {
+    let service = asked.to.to_string();
+    let current = observe(state, &Lookback::Last(CALLED_WITHIN), |cluster| *cluster == state.config.cluster).await;
+    let is_call =
+        |edge: &Edge| *edge.service == *service && explain::is_readable(&edge.source, Some(&asked.from.namespace));
+    if current.entries.iter().any(|observed| is_call(&observed.edge)) {
+        return true;
+    }
+
+    if let Some(sidecar) = caller.sidecars.first() {
+        let answer = timeout(DRY_RUN_TIMEOUT, ask(state, sidecar, examples_question())).await.ok().flatten();
+        return answer.is_some_and(|answer| answer.calls.iter().any(|call| call.service == service));
+    }
+    let is_caller = |client: &str| caller.instances.iter().any(|instance| instance.address.to_string() == client);
+    let mut examples = state.plane.iter().flat_map(|plane| plane.example_calls());
+    examples.any(|example| example.call.service == service && is_caller(&example.call.client))
 }
 
 /// Connects to the instance of a pod-to-pod call, and returns `result` as a failure if the connection fails.

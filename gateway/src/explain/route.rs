@@ -116,8 +116,7 @@ impl Facts<'_> {
         Some(rule.clone())
     }
 
-    /// Returns the name of the route that matches the call. The dry run cannot report it, because data planes receive
-    /// rules without names.
+    /// Returns the name of the route that matches the call. The result of a dry run has only the backend.
     fn applied_route(&self) -> Option<String> {
         let rule = &self.applied_rule()?;
         let has_rule = |route: &HttpRoute, is_same: &dyn Fn(&RouteRule) -> bool| {

@@ -62,6 +62,13 @@ metadata: {name: developer-taps, namespace: mesh}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: isthmus-tap}
 subjects: [{kind: User, name: developer}]
 ";
+const VIEW_EVERYWHERE: &str = "
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: developer-views}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view}
+subjects: [{kind: User, name: developer}]
+";
 const FORGED_TICKET: &str = "
 apiVersion: isthmus.dev/v1alpha1
 kind: Query
@@ -119,9 +126,10 @@ async fn rbac_decides_who_may_read_and_readers_change_nothing() {
         assert!(rows.contains("mesh/") && !rows.contains("books/"), "{rows}");
     }
     for list in ["event", "problem"] {
-        assert!(!team.isthmus([list, "list", "-n", "mesh"]).await.contains("books/"));
+        assert!(!team.isthmus([list, "list"]).await.contains("books/"));
     }
-    team.wait_for_cli_output(&["explain", "mesh/client", &exported], "✓ instance").await;
+    let explained = team.wait_for_cli_output(&["explain", "mesh/client", &exported], "✓ instance").await;
+    assert!(explained.contains("offered by"), "a callee has details: {explained}");
     assert!(on_call.isthmus(["status"]).await.contains("us-east"));
 
     team.assert_refused("status", "needs the ClusterRole isthmus-reader").await;
@@ -132,6 +140,12 @@ async fn rbac_decides_who_may_read_and_readers_change_nothing() {
         reader.assert_refused("token list", "not for readers").await;
         reader.assert_refused("cluster fence us-west --reason test", "not for readers").await;
     }
+
+    // With `view` everywhere, a user finds the gateways' pods but may not enter them.
+    east.apply(VIEW_EVERYWHERE).await;
+    team.wait_for_cli_output(&["service", "list", "-n", "books"], "books/reviews").await;
+    team.assert_refused("status", "needs the ClusterRole isthmus-reader").await;
+    east.delete(VIEW_EVERYWHERE).await;
 
     east.apply(RIGHT_TO_TAP).await;
     team.wait_for_cli_output(&["tap", "mesh/reviews", "--for", "2s", "--reason", "slow pages"], "GET /private").await;

@@ -120,14 +120,37 @@ async fn dry_runs_start_in_the_own_namespace_and_suggest_only_its_names() {
     assert_eq!(explain(&namespace("bank"), "bank/pay", "shop/reviews").await.0, 200);
     assert_eq!(explain(&namespace("bank"), "shop/web", "bank/pay").await.0, 403);
 
-    for (scope, from, is_suggested) in [
+    for (scope, from, to, is_suggested) in [
+        (ReadScope::Cluster, "bank/pay", "bank/reviews", true),
+        (namespace("shop"), "shop/web", "shop/reveiws", true),
+        (namespace("bank"), "bank/pay", "bank/reviews", false),
+    ] {
+        let (_, explanation) = explain(&scope, from, to).await;
+        assert_eq!(explanation.to_string().contains("shop/reviews"), is_suggested, "{scope:?}: {explanation}");
+    }
+}
+
+#[tokio::test]
+async fn a_team_gets_only_verdicts_about_a_service_that_it_does_not_call() {
+    let world = World::sample();
+    let on_port = |from, port| with(call(from, "shop/reviews"), "port", json!(port));
+    for (scope, from, has_details) in [
         (ReadScope::Cluster, "bank/pay", true),
         (namespace("shop"), "shop/web", true),
         (namespace("bank"), "bank/pay", false),
     ] {
-        let (_, explanation) = explain(&scope, from, "bank/reviews").await;
-        assert_eq!(explanation.to_string().contains("shop/reviews"), is_suggested, "{scope:?}: {explanation}");
+        let (_, wrong_port) = ask(&world, &scope, "POST /v1/explain", &on_port(from, Some(1))).await;
+        assert_eq!(wrong_port["steps"][0]["state"], "bad");
+        assert_eq!(wrong_port.to_string().contains("it has 80"), has_details, "{scope:?}: {wrong_port}");
+        let (_, found) = ask(&world, &scope, "POST /v1/explain", &on_port(from, None)).await;
+        assert_eq!(found.to_string().contains("us-west"), has_details, "{scope:?}: {found}");
     }
+
+    let edge = Edge { source: "bank/batch".into(), service: "shop/reviews".into(), ..Edge::default() };
+    let calls = CallCounts { count: 10, ..CallCounts::default() };
+    world.state.live.record_calls("sidecar", Duration::from_secs(1), [(edge, calls)]);
+    let (_, callee) = ask(&world, &namespace("bank"), "POST /v1/explain", &on_port("bank/pay", Some(1))).await;
+    assert!(callee.to_string().contains("it has 80"), "{callee}");
 }
 
 #[tokio::test]
