@@ -18,8 +18,9 @@ use crate::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 It first lists the services that no other cluster has, which stay, and those that would have too few instances.
-If more calls fail than before, or another cluster is overloaded and refuses them, it takes all steps back and exits
-with 1. Run it in a cluster that administers the federation: other clusters see only the calls that begin or end in them.
+If more calls fail or are denied than before, or another cluster is overloaded and refuses them, it
+takes all steps back and exits with 1. Run it in a cluster that administers the federation: other
+clusters see only the calls that begin or end in them.
 
 Examples:
   isthmus cluster evacuate us-west --dry-run
@@ -262,28 +263,36 @@ impl ErrorRates {
         let here = 100.0 * (all.per_second - elsewhere.per_second) / all.per_second.max(f64::MIN_POSITIVE);
         let silent =
             self.unreachable_gateways.iter().map(|gateway| format!("; no report from {gateway}")).collect::<String>();
-        format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{silent}", all.rate(), all.errors())
+        let denied = match all.denied_per_second > 0.0 {
+            true => format!("; denied: {:.1} %", 100.0 * all.denials()),
+            false => String::new(),
+        };
+        format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{denied}{silent}", all.rate(), all.errors())
     }
 
-    /// Describes a service whose failure rate in other clusters exceeds its rate `before` by more than `allowed` plus
-    /// statistical noise. Calls to the evacuated cluster are excluded: outlier detection sends most calls back there,
-    /// which would hide the failures.
+    /// Describes a service whose calls fail or are denied in other clusters more often than `before`. Calls to the
+    /// evacuated cluster are excluded: outlier detection sends most calls back there, which would hide the failures.
     fn describe_error_increase(&self, before: &Self, allowed: f64) -> Option<String> {
         self.services.iter().find_map(|(service, [_, elsewhere])| {
-            let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);
-            let calls = elsewhere.per_second * REPORT_WINDOW_SECS;
-            let failed = elsewhere.failed_per_second * REPORT_WINDOW_SECS;
-            let by_chance = 3.0 * (calls * usual * (1.0 - usual)).max(0.0).sqrt();
-            let has_risen = failed > ROLLBACK_FAILURES_MIN.max(calls * (usual + allowed) + by_chance);
-            has_risen.then(|| {
-                format!(
-                    "{} of the calls of {service} fail in other clusters, and {:.1} % did before",
-                    elsewhere.errors(),
-                    100.0 * usual
-                )
-            })
+            let before = before.services.get(service)?;
+            let calls = format!("of the calls of {service}");
+            if let Some([now, usual]) = risen_percent(Sum::failures, before, elsewhere, allowed) {
+                return Some(format!("{now:.1} % {calls} fail in other clusters, and {usual:.1} % did before"));
+            }
+            let [now, usual] = risen_percent(Sum::denials, before, elsewhere, allowed)?;
+            Some(format!("{now:.1} % {calls} are denied in other clusters, and {usual:.1} % were before"))
         })
     }
+}
+
+/// Returns the `share` of the calls `now` and the highest one `before`, in percent, if it has risen by more than
+/// `allowed` plus statistical noise.
+fn risen_percent(share: fn(&Sum) -> f64, before: &[Sum], now: &Sum, allowed: f64) -> Option<[f64; 2]> {
+    let usual = before.iter().map(share).fold(0.0, f64::max);
+    let calls = now.per_second * REPORT_WINDOW_SECS;
+    let by_chance = 3.0 * (calls * usual * (1.0 - usual)).max(0.0).sqrt();
+    let has_risen = calls * share(now) > ROLLBACK_FAILURES_MIN.max(calls * (usual + allowed) + by_chance);
+    has_risen.then(|| [100.0 * share(now), 100.0 * usual])
 }
 
 #[cfg(test)]
@@ -363,5 +372,19 @@ mod tests {
         ] {
             assert_eq!(errors(rows).describe_error_increase(&before, 0.02).is_some(), has_risen, "{rows:?}");
         }
+    }
+
+    #[test]
+    fn denials_stop_the_evacuation_unless_they_were_as_common_before() {
+        let rates = |cluster: &str, denied_per_second| {
+            let service = Some("shop/reviews".to_owned());
+            let cluster = Some(cluster.to_owned());
+            let calls = vec![Calls { service, cluster, per_second: 100.0, denied_per_second, ..Calls::default() }];
+            ErrorRates::from_report(TrafficReport { calls, ..TrafficReport::default() }, &plan())
+        };
+        let reason = rates("us-east", 20.0).describe_error_increase(&rates("us-west", 0.0), 0.02);
+        let expected = "20.0 % of the calls of shop/reviews are denied in other clusters, and 0.0 % were before";
+        assert_eq!(reason.as_deref(), Some(expected));
+        assert_eq!(rates("us-east", 20.0).describe_error_increase(&rates("us-west", 20.0), 0.02), None);
     }
 }
