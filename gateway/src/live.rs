@@ -114,9 +114,9 @@ impl Live {
 
     /// Lists the clusters that deny this gateway's data planes, although another cluster would serve them.
     pub(crate) fn uneven_denials(&self, view: &View) -> BTreeSet<UnevenDenial> {
-        let has_lost_instances =
-            |name: &ServiceName| view.services.get(name).is_some_and(|one| denials::has_lost_instances(one));
-        denials::uneven_denials(&self.history.lock().access(self.began.elapsed()), has_lost_instances)
+        let has_failed_over =
+            |name: &ServiceName| view.services.get(name).is_some_and(|one| denials::has_failed_over(one));
+        denials::uneven_denials(&self.history.lock().access(self.began.elapsed()), has_failed_over)
     }
 
     /// Returns the taps and temporary access log filters.

@@ -36,21 +36,23 @@ pub(crate) struct UnevenDenial {
     pub(crate) usual: String,
 }
 
-/// Whether calls leave this cluster because it has lost its instances of `service`. Calls pass a standby or a replica
-/// on an ordinary day too, so nothing shows that it would admit the caller.
-pub(super) fn has_lost_instances(service: &Service) -> bool {
+/// Whether calls leave this cluster because it is evacuated, or has lost its instances of `service`. Calls pass a
+/// standby or a replica on an ordinary day too, so nothing shows that it would admit the caller.
+pub(super) fn has_failed_over(service: &Service) -> bool {
     let is_standby = service.steering().is_some_and(|steering| {
         let rank = |cluster| TrafficClaim::rank(steering.for_cluster(cluster).claim);
         service.remotes.iter().any(|remote| rank(Some(&remote.cluster.name)) < rank(None))
     });
     let has_instance = service.endpoints.iter().any(Endpoint::has_healthy_port);
-    service.exported_here && !has_instance && !is_standby && !service.closes_connections()
+    let is_evacuated = service.steering().is_some_and(|steering| steering.for_cluster(None).evacuated_permille > 0);
+    let is_replica = !has_instance && service.closes_connections();
+    service.exported_here && (is_evacuated || !has_instance) && !is_standby && !is_replica
 }
 
-/// Lists the uneven denials. `has_lost_instances` is about the callers' cluster.
+/// Lists the uneven denials. `has_failed_over` is about the callers' cluster.
 pub(super) fn uneven_denials(
     access: &[EdgeAccess<'_>],
-    has_lost_instances: impl Fn(&ServiceName) -> bool,
+    has_failed_over: impl Fn(&ServiceName) -> bool,
 ) -> BTreeSet<UnevenDenial> {
     let mut by_caller: BTreeMap<_, Vec<&EdgeAccess<'_>>> = BTreeMap::new();
     for one in access.iter().filter(|one| !one.edge.source.is_empty() && !one.edge.cluster.is_empty()) {
@@ -62,7 +64,7 @@ pub(super) fn uneven_denials(
         let denies = |cluster: &str| edges.iter().any(|one| one.is_denied && *one.edge.cluster == *cluster);
         for EdgeAccess { edge, .. } in edges.iter().filter(|one| one.is_denied && one.denied_lately >= DENIALS_MIN) {
             let Ok(service) = edge.service.parse() else { continue };
-            let own = has_lost_instances(&service).then_some(&*edge.source_cluster);
+            let own = has_failed_over(&service).then_some(&*edge.source_cluster);
             let candidates = edges.iter().map(|one| &*one.edge.cluster).chain(own);
             let Some(usual) = candidates.filter(|cluster| !denies(cluster)).min() else { continue };
             let caller = edge.source.to_string();
@@ -82,7 +84,7 @@ mod tests {
     use crate::state::fixture::World;
 
     /// Returns the denying and the usual cluster, for a caller in `east` with these denials by cluster.
-    fn found(denials: &[(&str, u32)], has_lost_instances: bool) -> Vec<[String; 2]> {
+    fn found(denials: &[(&str, u32)], has_failed_over: bool) -> Vec<[String; 2]> {
         let edge = |cluster: &str| Edge {
             source: "shop/web".into(),
             source_cluster: "east".into(),
@@ -93,7 +95,7 @@ mod tests {
         let edges: Vec<_> = denials.iter().map(|(cluster, denied)| (edge(cluster), *denied)).collect();
         let access =
             edges.iter().map(|(edge, denied)| EdgeAccess { edge, is_denied: *denied > 0, denied_lately: *denied });
-        let uneven = uneven_denials(&access.collect::<Vec<_>>(), |_| has_lost_instances);
+        let uneven = uneven_denials(&access.collect::<Vec<_>>(), |_| has_failed_over);
         uneven.into_iter().map(|one| [one.denying, one.usual]).collect()
     }
 
@@ -113,18 +115,22 @@ mod tests {
     }
 
     #[test]
-    fn own_cluster_is_the_usual_one_only_after_it_has_lost_its_instances() {
+    fn own_cluster_is_the_usual_one_only_after_an_evacuation_or_the_loss_of_its_instances() {
         let view = World::sample().state.snapshots.borrow().clone();
         let mut service = Service::clone(view.service("shop", "reviews").expect("known"));
-        assert!(!has_lost_instances(&service), "a cluster with instances that gets no call is evacuated, or a standby");
+        assert!(!has_failed_over(&service), "its instances would get calls");
+        let own = Some(ClusterSteering { claim: None, evacuated_permille: 1_000 });
+        service.steering = Some(Arc::new(Steering { own, ..Steering::default() }));
+        assert!(has_failed_over(&service));
 
+        service.steering = None;
         service.endpoints = Default::default();
-        assert!(has_lost_instances(&service));
+        assert!(has_failed_over(&service));
 
         for (priority, expected) in [(1, true), (2, false)] {
             let own = Some(ClusterSteering { claim: Some(TrafficClaim::Priority(priority)), evacuated_permille: 0 });
             service.steering = Some(Arc::new(Steering { own, ..Steering::default() }));
-            assert_eq!(has_lost_instances(&service), expected, "priority {priority}");
+            assert_eq!(has_failed_over(&service), expected, "priority {priority}");
         }
     }
 }
