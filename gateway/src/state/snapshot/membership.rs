@@ -42,6 +42,10 @@ impl GatewaySnapshot {
     }
 
     fn blocked_upgrade(&self) -> Option<Problem> {
+        // A fenced cluster hears from no gateway, so all seem stopped, and their versions are out of date.
+        if self.is_fenced() {
+            return None;
+        }
         let mut ids = protocol::blocking_gateways(LATEST, &self.registry, self.status.node, &self.peers);
         ids.retain(|id| self.reach_of(*id) != Reach::Unknown);
         ids.truncate(GATEWAYS_PER_PROBLEM_MAX);
@@ -102,6 +106,7 @@ mod tests {
     use std::time::SystemTime;
 
     use isthmus_model::health::{PeerHealth, PeerTable};
+    use isthmus_model::registry::outcome::Refusal;
 
     use super::*;
     use crate::state::fixture::World;
@@ -124,5 +129,14 @@ mod tests {
         assert!(stopped.ends_with(end), "{stopped}");
 
         assert_eq!(advice(Reach::Up, LATEST), None);
+    }
+
+    #[test]
+    fn fenced_cluster_advises_no_removal_of_the_gateways_that_refuse_it() {
+        let mut now = World::sample().state.read(SystemTime::now().into());
+        let refusing = PeerHealth { reach: Reach::Down, protocol: LATEST - 1, ..PeerHealth::default() };
+        now.peers = Arc::new(PeerTable::unit(2, refusing));
+        now.standing.refusal = Some(Refusal::Fenced { cluster: now.config.cluster.clone() });
+        assert_eq!(now.blocked_upgrade(), None);
     }
 }
