@@ -49,12 +49,17 @@ impl ServiceEvents {
     /// Begins with the present state. `failed` are the services and clusters of the failovers that went on before.
     pub(super) fn from_snapshot(now: &GatewaySnapshot, failed: Vec<(ServiceName, ClusterName)>) -> Self {
         let mut services = Self::default();
-        for (name, cluster) in failed.into_iter().filter(|(name, _)| now.snapshot.services.contains_key(name)) {
+        let failed = Vec::from_iter(failed.into_iter().filter(|(name, _)| now.snapshot.services.contains_key(name)));
+        for (name, cluster) in failed.clone() {
             services.roles.entry(name).or_default().restore_loss(cluster);
         }
         for name in now.snapshot.services.keys() {
             services.evaluate(now, name);
             services.resume_grace_periods(now, name);
+        }
+        // A recorded failover shows that the export's grace period has ended.
+        for (name, cluster) in failed {
+            services.starting.remove(&(name, Some(cluster)));
         }
         services
     }

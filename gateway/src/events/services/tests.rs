@@ -137,6 +137,13 @@ fn restart_does_not_end_the_grace_period_of_a_new_export() {
 }
 
 #[test]
+fn restart_gives_a_new_export_no_second_grace_period_during_its_failover() {
+    let now = World::sample().state.read(std::time::SystemTime::now().into());
+    let failed = vec![("shop/reviews".parse().expect("valid"), now.config.cluster.clone())];
+    assert_eq!(ServiceEvents::from_snapshot(&now, failed).current_observations().count(), 1);
+}
+
+#[test]
 fn export_that_the_health_report_lacks_is_an_outage_only_after_a_grace_period() {
     let world = World::sample();
     let mut view = View::clone(&world.state.read(UnixMillis(0)).snapshot);
