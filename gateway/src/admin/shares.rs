@@ -188,9 +188,10 @@ mod tests {
         let first = service.ports[0].clone();
         let mut idle = first.clone();
         idle.port = 9090;
-        // Only the other cluster serves the idle port.
+        // The idle port is healthy only in the other cluster.
+        let ports = BTreeMap::from([(first.port, 8080), (idle.port, 9090)]);
         let without_idle_port =
-            |one: &Endpoint| Endpoint { ready: true, ports: [(first.port, 80)].into(), ..one.clone() };
+            |one: &Endpoint| Endpoint { ready: true, ports: ports.clone(), silent: [idle.port].into(), ..one.clone() };
         service.endpoints = service.endpoints.iter().map(without_idle_port).collect();
         service.remotes[0].ports = vec![first.port, idle.port];
         service.ports = vec![first.clone(), idle];
@@ -200,8 +201,10 @@ mod tests {
         let edge = Edge { service: "shop/reviews".into(), source_cluster: here(), cluster: here(), ..Edge::default() };
         let calls = CallCounts { count: 100, ..CallCounts::default() };
         world.state.live.record_calls("sidecar", Duration::from_secs(1), [(edge, calls)]);
-        let mut endpoints = now.endpoints(&name, None).expect("known");
-        add_reports(&world.state, &now, &mut endpoints, false).await;
-        assert_eq!((endpoints.port, endpoints.measured_calls), (Some(first.port), None));
+        for (asked, expected) in [(None, (Some(first.port), None)), (Some(9090), (Some(9090), Some(100)))] {
+            let mut endpoints = now.endpoints(&name, asked).expect("known");
+            add_reports(&world.state, &now, &mut endpoints, asked.is_some()).await;
+            assert_eq!((endpoints.port, endpoints.measured_calls), expected);
+        }
     }
 }
