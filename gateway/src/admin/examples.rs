@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, stream};
 use isthmus_api::{CallExamples, EntryPoint, ExplainRequest, ExternalRequest};
 use isthmus_config::kube::NAMESPACE;
+use isthmus_federation::protocol::blocking_gateways;
+use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::rules::http::{Parent, RouteRule};
 use isthmus_model::view::{Service, View};
@@ -15,7 +17,7 @@ use isthmus_wire::observe::DryRun;
 use tokio::time::{Instant, timeout_at};
 
 use super::remote::PeerQuery;
-use crate::state::AdminState;
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// The maximum number of example calls that a gateway lists, in total and per caller.
 const CALLS_MAX: usize = 2_000;
@@ -24,6 +26,8 @@ const CALLS_PER_CALLER_MAX: usize = 500;
 const CONCURRENT_QUERIES_MAX: usize = 32;
 /// The time in which all sidecars have to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The protocol from which a gateway's dry runs leave out the relays of a lost cluster.
+const JUDGES_RELAYS: u32 = 7;
 
 /// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
 pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
@@ -61,9 +65,22 @@ pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
     let is_told = |gateway: &&String| unheard.iter().any(|cluster| gateway.starts_with(&format!("{cluster}/")));
     let silent = others.silent.iter().filter(|gateway| !is_told(gateway));
     all.gaps.extend(silent.map(|gateway| format!("the calls seen by gateway {gateway}: the query failed")));
+    let is_caller = |cluster: &&ClusterName| all.calls.iter().any(|call| call.cluster.as_ref() == Some(*cluster));
+    let unjudged = clusters_that_ignore_relays(&now).into_iter().filter(is_caller);
+    all.gaps.extend(unjudged.map(|cluster| format!("the relays of the calls from {cluster}: upgrade it to 0.5.0")));
+
     let mut seen = BTreeSet::new();
     all.calls.retain(|call| seen.insert((call.cluster.clone(), dedup_key(call))));
     all
+}
+
+/// Returns the clusters whose dry runs pass a lost cluster's relays, if any export depends on a relay.
+fn clusters_that_ignore_relays(now: &GatewaySnapshot) -> BTreeSet<&ClusterName> {
+    let earlier = blocking_gateways(JUDGES_RELAYS, &now.registry, now.status.node, &now.peers);
+    if earlier.is_empty() || now.cluster_loss_impacts().iter().all(|loss| loss.only_through.is_empty()) {
+        return BTreeSet::new();
+    }
+    earlier.iter().filter_map(|id| now.registry.nodes().get(id)).map(|node| &node.cluster).collect()
 }
 
 /// Asks a sidecar for its examples. It also sets `wants_view`, so that an older sidecar without `wants_calls` does not
@@ -194,4 +211,17 @@ fn caller_at(view: &View, address: IpAddr) -> Option<WorkloadName> {
 
 fn as_caller(service: &Service) -> WorkloadName {
     WorkloadName { namespace: service.name.namespace.clone(), service_account: service.name.name.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixture::World;
+
+    #[test]
+    fn earlier_gateway_causes_no_gap_in_a_federation_without_relays() {
+        let now = World::sample().state.read(SystemTime::now().into());
+        assert_eq!(blocking_gateways(JUDGES_RELAYS, &now.registry, now.status.node, &now.peers), [2]);
+        assert!(clusters_that_ignore_relays(&now).is_empty());
+    }
 }
