@@ -34,7 +34,7 @@ impl ClusterRoles {
         self.roles.insert(cluster, ReplicationRole::Holder);
     }
 
-    /// Forgets the clusters that no longer export the service. One that only lacks a report keeps its role.
+    /// Removes the roles of clusters without an export. A cluster keeps its role while its health report is awaited.
     pub(super) fn retain(&mut self, exports: impl Fn(&ClusterName) -> bool) {
         self.roles.retain(|cluster, _| exports(cluster));
     }
