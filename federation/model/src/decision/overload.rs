@@ -30,7 +30,7 @@ use std::num::NonZeroU32;
 
 use adaptive::AdaptiveLimit;
 use clients::ClientPatience;
-use detector::CollapseDetector;
+use detector::{CollapseDetector, Timeliness};
 use fixed::FixedLimit;
 use queue::{WaitQueue, Waiter};
 pub use report::OverloadReport;
@@ -127,7 +127,7 @@ impl Limiter {
     /// Decides about a new request.
     pub fn arrive(&mut self, arrival: Arrival, now: f64) -> Admission {
         self.advance(now);
-        if self.is_exempt(&arrival) || (self.has_room(now) && !self.queue.has_candidates()) {
+        if self.is_exempt(&arrival, now) || (self.has_room(now) && !self.queue.has_candidates()) {
             return Admission::Admitted(self.admit(arrival, now, now));
         }
 
@@ -176,8 +176,12 @@ impl Limiter {
             }
         }
 
-        if let Some(&Waiter { arrival, arrived_at, .. }) = self.queue.oldest_overdue() {
+        if let Some(&Waiter { id, arrival, arrived_at, .. }) = self.queue.oldest_overdue() {
             self.record_wait(&arrival, now - arrived_at, now);
+            if self.is_speculative(now) && self.passes_speculative_limit(&arrival) {
+                self.queue.remove(id);
+                return Some((id, Some(self.admit(arrival, arrived_at, now))));
+            }
         }
 
         if !self.has_room(now) {
@@ -203,25 +207,36 @@ impl Limiter {
     pub fn finish(&mut self, ticket: &AdmissionTicket, ending: Ending, now: f64) {
         let AdmissionTicket { arrival, arrived_at, admitted_at, .. } = ticket;
         let occupied_secs = now - admitted_at;
-        let is_evidence = self.detector.record(ticket, ending, self.limit.is_none(), now);
-        if self.limit.is_none() && !self.detector.has_incident() {
-            return self.clients.clear();
+        let answer = (ending == Ending::Answered).then(|| self.detector.timeliness(ticket, now));
+
+        // Even a collapsed instance answers a client that waits for long enough.
+        let has_outwaited_queue = answer == Some(Timeliness::Late) && self.passes_speculative_limit(arrival);
+        if answer.is_some() && !has_outwaited_queue {
+            self.detector.end_silence(now);
         }
 
-        match ending {
-            Ending::Abandoned if is_evidence => self.record_give_up(arrival, now - arrived_at, now),
-            Ending::Answered if is_evidence => self.record_wait(arrival, now - arrived_at, now),
-            Ending::Abandoned | Ending::Answered | Ending::Inconclusive => {}
+        let is_evidence = self.detector.record(ticket, ending, self.limit.is_none(), now);
+        if self.limit.is_none() && !self.detector.has_incident() {
+            return self.forget_clients(now);
+        }
+
+        match answer {
+            Some(timeliness) if is_evidence => self.record_answer(ticket, timeliness, now),
+            None if is_evidence => self.record_give_up(arrival, now - arrived_at, now),
+            Some(_) | None => {}
         }
 
         let slot = self.slots.release(ticket.id);
         match &mut self.limit {
+            Some(ActiveLimit::Adaptive(limit)) if has_outwaited_queue && limit.is_silent(now) => {}
             Some(ActiveLimit::Adaptive(limit)) => {
                 if ending == Ending::Abandoned && is_evidence {
                     limit.include_kind(arrival.kind);
                 }
                 if let Some(slot) = &slot {
                     limit.record_ending(slot, ending, occupied_secs, now);
+                } else if answer == Some(Timeliness::Overtaken) && is_evidence && limit.includes_kind(arrival.kind) {
+                    limit.record_overtaken_answer(now);
                 }
             }
             Some(ActiveLimit::Fixed(limit)) => limit.record_ending(ending, occupied_secs, now),
@@ -234,6 +249,15 @@ impl Limiter {
         // The instance has probably not noticed that the caller has gone.
         if let Some(limit) = self.limit.as_ref().filter(|_| slot.is_some() && ending == Ending::Abandoned) {
             self.slots.hold_until(admitted_at + limit.latency_secs());
+        }
+    }
+
+    /// Forgets the clients at rest. In a relapse, a patient one would be refused until it has shown its patience again.
+    fn forget_clients(&mut self, now: f64) {
+        if self.detector.expects_relapse(now) {
+            self.clients.keep_patient();
+        } else {
+            self.clients.clear();
         }
     }
 
@@ -274,14 +298,25 @@ impl Limiter {
     }
 
     /// Whether a request passes the limit. A limit that one client has caused does not apply to the regular calls of
-    /// others.
-    fn is_exempt(&self, arrival: &Arrival) -> bool {
+    /// others, and a speculative one not to clients that take late answers.
+    fn is_exempt(&self, arrival: &Arrival, now: f64) -> bool {
         let is_bystander = || {
             matches!(self.limit, Some(ActiveLimit::Adaptive(_)))
                 && arrival.criticality == Criticality::Regular
                 && self.clients.is_bystander(arrival.client)
         };
-        !self.limits_kind(arrival.kind) || is_bystander()
+        let is_spared = || self.is_speculative(now) && self.passes_speculative_limit(arrival);
+        !self.limits_kind(arrival.kind) || is_bystander() || is_spared()
+    }
+
+    fn is_speculative(&self, now: f64) -> bool {
+        matches!(&self.limit, Some(ActiveLimit::Adaptive(limit)) if limit.is_speculative(now))
+    }
+
+    /// Whether a request's client takes late answers, which a limit could only delay. The client of a request that was
+    /// refused elsewhere may give up without being recorded.
+    fn passes_speculative_limit(&self, arrival: &Arrival) -> bool {
+        !arrival.was_refused && self.clients.takes_late_answers(arrival.client)
     }
 
     fn may_refuse(&self, arrival: &Arrival, now: f64) -> bool {
@@ -369,6 +404,14 @@ impl Limiter {
         if shows_patience {
             self.clients.record_give_up(arrival.client, waited_secs, now);
         }
+    }
+
+    fn record_answer(&mut self, ticket: &AdmissionTicket, timeliness: Timeliness, now: f64) {
+        let arrival = &ticket.arrival;
+        if timeliness != Timeliness::Timely && arrival.criticality != Criticality::Mirror {
+            self.clients.record_late_answer(arrival.client);
+        }
+        self.record_wait(arrival, now - ticket.arrived_at, now);
     }
 
     /// Records that a caller was still there after `waited_secs`.

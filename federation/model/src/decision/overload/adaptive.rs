@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | draining | a request under the limit is answered when expected, so the instance's queue is gone | testing |
 //! | draining | one is answered after a silence: the instance may have hung, and may take all of its load | the end |
+//! | draining | answers overtake each other after a silence: the instance is slow, and has no queue | the end |
 //! | testing | most requests are answered in time | limiting |
 //! | testing | they are not | the end |
 //! | limiting | most requests are wasted again | draining, with a lower limit |
@@ -115,6 +116,8 @@ struct Step {
 pub(super) struct AdaptiveLimit {
     limit: f64,
     stage: Stage,
+    /// Whether a queue has explained the collapse, or the limit has passed its test.
+    has_evidence: bool,
     patience_secs: f64,
     latency_secs: f64,
     /// The latency before the overload.
@@ -133,7 +136,7 @@ pub(super) struct AdaptiveLimit {
 
 impl AdaptiveLimit {
     pub(super) fn new(collapse: &Collapse, now: f64) -> Self {
-        let Collapse { patience_secs, answers_per_patience, usual_secs, kinds, backlog } = *collapse;
+        let Collapse { patience_secs, answers_per_patience, usual_secs, kinds, backlog, is_explained } = *collapse;
         let drain_patiences = backlog.map_or(0.0, |backlog| DRAIN_PATIENCES + DRAIN_TIME_RATIO * backlog);
         let pause_patiences = backlog.map_or(0.0, |backlog| (backlog - DRAINED_BACKLOG).clamp(0.0, DRAIN_PATIENCES));
         let drained_at = now + drain_patiences * patience_secs;
@@ -141,6 +144,7 @@ impl AdaptiveLimit {
         Self {
             limit: (DRAIN_SHARE * answers_per_patience).max(1.0),
             stage: Stage::Draining { drained_at, next_admission_at },
+            has_evidence: is_explained,
             patience_secs,
             latency_secs: patience_secs,
             usual_secs,
@@ -178,6 +182,16 @@ impl AdaptiveLimit {
             Stage::Over(_) => false,
         };
         if sheds { Shedding::Impatient } else { Shedding::Never }
+    }
+
+    /// Whether the instance may have no queue at all.
+    pub(super) fn is_speculative(&self, now: f64) -> bool {
+        !self.has_evidence || self.is_silent(now)
+    }
+
+    /// Whether the queue should be gone, and no request under the limit has been answered.
+    pub(super) fn is_silent(&self, now: f64) -> bool {
+        matches!(self.stage, Stage::Draining { drained_at, .. } if now >= drained_at)
     }
 
     /// Whether a free slot may be taken now.
@@ -252,6 +266,13 @@ impl AdaptiveLimit {
         self.end_round_if_over(now);
     }
 
+    /// Records an answer that no queue has delayed, and that a caller has waited for.
+    pub(super) fn record_overtaken_answer(&mut self, now: f64) {
+        if self.is_silent(now) {
+            self.stage = Stage::Over(Conclusion::Useless);
+        }
+    }
+
     /// Records that a request has lost its slot without having ended.
     pub(super) fn record_expiry(&mut self, slot: &Slot, now: f64) {
         self.record_ending(slot, Ending::Abandoned, self.slot_secs_max(), now);
@@ -284,6 +305,7 @@ impl AdaptiveLimit {
             Some(measured) if measured.wasted_share > WASTED_SHARE_MAX => return self.after_failed_round(now),
             Some(measured) => {
                 self.stage = Stage::Limiting;
+                self.has_evidence = true;
                 self.latency_secs = measured.latency_secs;
                 self.resize(measured);
             }

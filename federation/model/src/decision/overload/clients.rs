@@ -8,6 +8,8 @@ const CLIENTS_MAX: usize = 64;
 /// and of the network.
 const BEYOND_PATIENCE_RATIO: f64 = 1.1;
 const BEYOND_PATIENCE_MARGIN_SECS: f64 = 0.02;
+/// The bound of a client's balance, in both directions. So many results outweigh all earlier ones.
+const BALANCE_MAX: i8 = 8;
 /// An observation counts for this many times the patience, and at least for this long.
 const MEMORY_PATIENCES: f64 = 5.0;
 const MEMORY_SECS_MIN: f64 = 10.0;
@@ -25,9 +27,17 @@ struct Client {
     longest_give_up: Option<GiveUp>,
     /// The last time that the client took an answer after a wait beyond its patience.
     long_wait_at: Option<f64>,
+    /// The number of late answers that the client has taken, minus the number of times that it has given up.
+    balance: i8,
 }
 
-/// The clients that have given up, or have waited for long, in the present overload.
+impl Client {
+    fn takes_late_answers(&self) -> bool {
+        self.balance > 0 || (self.long_wait_at.is_some() && self.longest_give_up.is_none())
+    }
+}
+
+/// The clients that have given up, or have waited for long, in the present overload or just before it.
 #[derive(Debug, Default)]
 pub(super) struct ClientPatience {
     known: Vec<Client>,
@@ -48,13 +58,24 @@ impl ClientPatience {
         }
     }
 
+    /// Forgets all clients but those that take late answers.
+    pub(super) fn keep_patient(&mut self) {
+        self.known.retain(Client::takes_late_answers);
+        self.is_patience_presumed = false;
+        self.count_impatient();
+    }
+
+    fn count_impatient(&mut self) {
+        self.impatient_count = self.known.iter().filter(|client| client.longest_give_up.is_some()).count();
+    }
+
     fn find(&self, key: ClientKey) -> Option<&Client> {
         self.known.iter().find(|client| client.key == key)
     }
 
     fn find_or_add(&mut self, key: ClientKey) -> Option<&mut Client> {
         if self.find(key).is_none() && self.known.len() < CLIENTS_MAX {
-            self.known.push(Client { key, longest_give_up: None, long_wait_at: None });
+            self.known.push(Client { key, longest_give_up: None, long_wait_at: None, balance: 0 });
         }
         self.known.iter_mut().find(|client| client.key == key)
     }
@@ -75,6 +96,11 @@ impl ClientPatience {
         self.impatient_count == 1 && self.patience_secs(key).is_none()
     }
 
+    /// Whether a client waits for longer than others do, more often than it gives up.
+    pub(super) fn takes_late_answers(&self, key: ClientKey) -> bool {
+        self.find(key).is_some_and(Client::takes_late_answers)
+    }
+
     /// Whether a client would rather wait than be refused.
     pub(super) fn is_patient(&self, key: ClientKey, typical_secs: f64, now: f64) -> bool {
         let has_waited_long = |client: &Client| {
@@ -88,6 +114,7 @@ impl ClientPatience {
         self.is_patience_presumed = false;
         let ends_long_waits = self.is_beyond_patience(key, waited_secs, 0.0);
         let Some(client) = self.find_or_add(key) else { return };
+        client.balance = (client.balance - 1).max(-BALANCE_MAX);
         if ends_long_waits {
             client.long_wait_at = None;
         }
@@ -96,7 +123,13 @@ impl ClientPatience {
         if remembered.is_none_or(|old| BEYOND_PATIENCE_RATIO * waited_secs > old.waited_secs) {
             client.longest_give_up = Some(GiveUp { waited_secs, at: now });
         }
-        self.impatient_count = self.known.iter().filter(|client| client.longest_give_up.is_some()).count();
+        self.count_impatient();
+    }
+
+    pub(super) fn record_late_answer(&mut self, key: ClientKey) {
+        if let Some(client) = self.find_or_add(key) {
+            client.balance = (client.balance + 1).min(BALANCE_MAX);
+        }
     }
 
     pub(super) fn record_long_wait(&mut self, key: ClientKey, now: f64) {

@@ -5,7 +5,8 @@
 //!
 //! - A queue explains the waste. The first callers that gave up had found so many requests ahead of them that they had
 //!   to (Little's law), and those requests were answered meanwhile.
-//! - No request at all is answered, for longer than chance explains. A trial then has nothing to lose.
+//! - No request is answered, for longer than chance explains. A trial then has nothing to lose. Late answers to a
+//!   patient client do not count: a queue of any length brings them, and that client passes the trial's limit.
 
 use super::incident::{Incident, Waste};
 use super::{AdmissionTicket, Ending};
@@ -74,6 +75,18 @@ pub(super) struct Collapse {
     pub(super) usual_secs: f64,
     /// The work in the instance's queue, as a multiple of the patience. `None` if the instance is only silent.
     pub(super) backlog: Option<f64>,
+    /// Whether a queue explains the waste, as opposed to being assumed.
+    pub(super) is_explained: bool,
+}
+
+/// The time of an answer, compared with the patience of the callers that give up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Timeliness {
+    Timely,
+    /// It is late, in the order of a queue.
+    Late,
+    /// A request that came a whole patience later was answered first, so no queue has delayed this one.
+    Overtaken,
 }
 
 /// The reason why a limit has ended.
@@ -114,16 +127,25 @@ impl KindRecord {
     }
 }
 
+/// A request that was answered.
+#[derive(Debug, Default)]
+struct Answered {
+    admitted_at: f64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct CollapseDetector {
     /// The number of requests at the instance whose callers still wait, except those of chronic kinds.
     in_flight: u32,
     answers: u64,
-    last_answer_at: f64,
+    /// The time of the last answer that has [ended a silence](Self::end_silence).
+    silent_since: f64,
+    /// The answered request that was admitted last.
+    newest_answered: Answered,
     /// The answers per second, with the start of the next measurement and the value of `answers` then.
     throughput: Option<f32>,
     measured_from: (f64, u64),
-    /// The number of requests that were abandoned since the last answer, and its average at an answer.
+    /// The number of requests that were abandoned since `silent_since`, and its average at the end of a silence.
     gap: u32,
     usual_gap: f64,
     /// The share of the recent requests that were abandoned.
@@ -159,6 +181,24 @@ impl CollapseDetector {
         self.incident.as_ref().map(|incident| incident.patience_secs).filter(|secs| *secs > 0.0)
     }
 
+    /// Whether an overload has ended so recently that it may well return.
+    pub(super) fn expects_relapse(&self, now: f64) -> bool {
+        self.was_relieved_within(RELAPSE_SECS, now)
+    }
+
+    fn was_relieved_within(&self, secs: f64, now: f64) -> bool {
+        self.relieved_at.is_some_and(|at| now < at + secs)
+    }
+
+    /// Classifies the answer to a request. Without an incident, no caller's patience is known and none is late.
+    pub(super) fn timeliness(&self, ticket: &AdmissionTicket, now: f64) -> Timeliness {
+        match self.patience_secs().map(|patience_secs| ticket.admitted_at + patience_secs) {
+            Some(due_at) if self.newest_answered.admitted_at > due_at => Timeliness::Overtaken,
+            Some(due_at) if now > due_at => Timeliness::Late,
+            _ => Timeliness::Timely,
+        }
+    }
+
     /// Counts an admitted request.
     pub(super) fn begin(&mut self, kind: u8) -> Snapshot {
         let ahead = (!self.is_chronic(kind)).then_some(self.in_flight);
@@ -172,7 +212,7 @@ impl CollapseDetector {
         let kind = ticket.arrival.kind;
         match ending {
             Ending::Answered => {
-                self.record_answer(kind, now - ticket.admitted_at, is_resting, now);
+                self.record_answer(kind, ticket.admitted_at, is_resting, now);
                 !self.is_chronic(kind)
             }
             Ending::Abandoned => {
@@ -197,7 +237,8 @@ impl CollapseDetector {
         &mut self.kinds[position]
     }
 
-    fn record_answer(&mut self, kind: u8, latency_secs: f64, is_resting: bool, now: f64) {
+    fn record_answer(&mut self, kind: u8, admitted_at: f64, is_resting: bool, now: f64) {
+        let latency_secs = now - admitted_at;
         let record = self.kind_record(kind);
         if is_resting || record.samples == 0 {
             record.record_latency(latency_secs, now);
@@ -208,14 +249,12 @@ impl CollapseDetector {
         }
 
         self.answers += 1;
-        self.last_answer_at = now;
+        if admitted_at > self.newest_answered.admitted_at {
+            self.newest_answered = Answered { admitted_at };
+        }
         if is_resting {
             self.measure_throughput(now);
         }
-        if self.gap > 0 || self.usual_gap > 1.0 / SILENCE_GAP_RATIO {
-            self.usual_gap += GAP_WEIGHT * (f64::from(std::mem::take(&mut self.gap)) - self.usual_gap);
-        }
-
         if self.wasted_share > f32::EPSILON {
             self.wasted_share *= 1.0 - WASTED_WEIGHT;
         }
@@ -224,6 +263,14 @@ impl CollapseDetector {
             incident.record_answer(kind, latency_secs);
         }
         self.end_incident_if_over(now);
+    }
+
+    /// Records an answer that a trial could have lost.
+    pub(super) fn end_silence(&mut self, now: f64) {
+        self.silent_since = now;
+        if self.gap > 0 || self.usual_gap > 1.0 / SILENCE_GAP_RATIO {
+            self.usual_gap += GAP_WEIGHT * (f64::from(std::mem::take(&mut self.gap)) - self.usual_gap);
+        }
     }
 
     fn measure_throughput(&mut self, now: f64) {
@@ -277,7 +324,7 @@ impl CollapseDetector {
         let usual_ahead = answerable / waited_secs * self.usual_secs(ticket.arrival.kind).unwrap_or(0.0);
         let had_to_wait = ahead >= (answered / 2.0).max(answerable / SLOWDOWN_RATIO_MAX)
             && ahead >= CROWD_RATIO * usual_ahead + CROWD_MARGIN;
-        let has_moved_up = answered >= ahead / 2.0 && now - self.last_answer_at < waited_secs / 2.0;
+        let has_moved_up = answered >= ahead / 2.0 && now - self.silent_since < waited_secs / 2.0;
         let is_explained = was_well && had_to_wait && has_moved_up;
 
         self.end_incident_if_over(now);
@@ -299,12 +346,11 @@ impl CollapseDetector {
     pub(super) fn find_collapse(&self, now: f64) -> Option<Collapse> {
         let incident = self.incident.as_ref()?;
         let Incident { patience_secs, answered_per_patience, answerable_per_patience, kinds, .. } = **incident;
-        let silent_patiences = (now - self.last_answer_at) / patience_secs;
-        let relieved_within = |secs| self.relieved_at.is_some_and(|at| now < at + secs);
+        let silent_patiences = (now - self.silent_since) / patience_secs;
 
-        let has_queue =
-            incident.is_explained_by_queue(now) && (incident.is_collapse(now) || relieved_within(RELAPSE_SECS));
-        let is_refilled = self.gap >= REFILL_ABANDONED_MIN && relieved_within(REFILL_PATIENCES * patience_secs);
+        let has_queue = incident.is_explained_by_queue(now) && (incident.is_collapse(now) || self.expects_relapse(now));
+        let is_refilled =
+            self.gap >= REFILL_ABANDONED_MIN && self.was_relieved_within(REFILL_PATIENCES * patience_secs, now);
         let is_silent = f64::from(self.gap) >= SILENCE_ABANDONED_MIN + SILENCE_GAP_RATIO * self.usual_gap
             && silent_patiences >= SILENCE_PATIENCES;
 
@@ -318,6 +364,7 @@ impl CollapseDetector {
                 usual_secs,
                 kinds,
                 backlog: None,
+                is_explained: false,
             });
         }
 
@@ -326,7 +373,14 @@ impl CollapseDetector {
         let answers_per_patience = answered_per_patience.max(assumed);
         let requests = f64::from(self.in_flight) + f64::from(self.gap);
         let backlog = (requests / answers_per_patience - silent_patiences).max(0.0);
-        Some(Collapse { patience_secs, answers_per_patience, usual_secs, kinds, backlog: Some(backlog) })
+        Some(Collapse {
+            patience_secs,
+            answers_per_patience,
+            usual_secs,
+            kinds,
+            backlog: Some(backlog),
+            is_explained: has_queue,
+        })
     }
 
     /// Begins to watch again after a limit has ended.

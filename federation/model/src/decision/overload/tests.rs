@@ -39,11 +39,14 @@ fn scenario(workers: usize, loads: impl Into<Vec<Load>>) -> Scenario {
     Scenario { workers, loads: loads.into(), time_scale: 1.0, measured: FAULT_AT + 25.0..FAULT_AT + 85.0 }
 }
 
+fn by_failover(load: Load) -> Load {
+    with_arrival(load, |arrival| arrival.criticality = Criticality::Failover)
+}
+
 /// The instance runs at two thirds of its capacity, and then gets as many calls again by failover.
 fn survivor(workers: usize) -> Scenario {
     let rate = 2.0 / 3.0 * WORKER_RATE * workers as f64;
-    let failover = with_arrival(load(2, rate), |arrival| arrival.criticality = Criticality::Failover);
-    scenario(workers, [load(1, rate), Load { during: AFTER_FAULT, ..failover }])
+    scenario(workers, [load(1, rate), Load { during: AFTER_FAULT, ..by_failover(load(2, rate)) }])
 }
 
 fn for_all_loads(mut scenario: Scenario, change: impl Fn(&mut Load)) -> Scenario {
@@ -84,6 +87,10 @@ fn loses_nothing(with: &Results, without: &Results) -> bool {
     with.good.iter().zip(&without.good).all(|(with, without)| *with >= without - 1.0)
 }
 
+fn does_no_harm(with: &Results, without: &Results) -> bool {
+    loses_nothing(with, without) && with.refused.iter().all(|refused| *refused == 0)
+}
+
 /// A few seeds look like a queue, and lose the answers of some seconds to a trial.
 fn loses_one_trial_at_most(with: &Results, without: &Results) -> bool {
     with.all_good >= without.all_good - 6.0
@@ -100,6 +107,12 @@ macro_rules! scenarios {
             check(&$scenario, $holds);
         }
     )*};
+}
+
+/// Two clients flood an instance. Their timeouts differ, and the shorter one is too tight to show a queue.
+fn flood_beside_a_patient_client() -> Scenario {
+    let flood = |client, patience_secs| Load { during: AFTER_FAULT, patience_secs, ..load(client, 10.0) };
+    scenario(2, [Load { patience_secs: 60.0, ..load(1, 3.3) }, flood(2, 0.5), flood(3, 2.0)])
 }
 
 // An overloaded instance goes on answering, and its regular callers come first.
@@ -123,6 +136,7 @@ scenarios! {
         => |with, _| with.good[0] >= 90.0 && with.good[2] >= 99.0;
     beside_patient_calls_of_the_same_client: with_load(survivor(4), Load { patience_secs: 60.0, ..load(1, 2.0) })
         => |with, _| with.good[0] >= 85.0 && with.good[2] >= 95.0;
+    late_answers_hide_no_collapse: flood_beside_a_patient_client() => |with, without| without.good[0] < 50.0 && with.good[0] == 100.0;
     mirrors_are_refused_first: with_load(survivor(4), with_arrival(Load { during: AFTER_FAULT, ..load(3, 10.0) }, |arrival| arrival.criticality = Criticality::Mirror))
         => |with, _| with.good[0] >= 90.0 && with.good[1] >= 30.0 && with.good[2] < 15.0;
     one_client_alone: scenario(2, [load(1, 6.4), Load { during: AFTER_FAULT, ..load(1, 6.4) }]) => |with, _| with.all_good >= 64.0;
@@ -166,6 +180,20 @@ fn slow_dependency(median_secs: fn(f64) -> f64) -> Scenario {
     from_start(scenario(MANY_WORKERS, [Load { median_secs, ..load(1, 20.0) }]))
 }
 
+/// A dependency becomes too slow for two clients, but not for the third.
+fn slow_dependency_of_a_patient_client(sigma: f64) -> Scenario {
+    let median_secs: fn(f64) -> f64 = |at| if at < FAULT_AT { 0.1 } else { 6.0 };
+    let client = |(client, patience_secs)| Load { patience_secs, median_secs, sigma, ..load(client, 10.0) };
+    from_start(scenario(MANY_WORKERS, [(1, 2.0), (2, 2.0), (3, 12.0)].map(client)))
+}
+
+/// A dependency fails after a timeout that is just above that of two clients. Another patient client begins later.
+fn dependency_times_out_just_too_late() -> Scenario {
+    let scenario = slow_dependency_of_a_patient_client(0.02);
+    let newcomer = Load { during: FAULT_AT + 20.0..f64::MAX, patience_secs: 12.0, sigma: 0.02, ..load(4, 5.0) };
+    for_all_loads(with_load(scenario, newcomer), |load| load.median_secs = |at| if at < FAULT_AT { 0.1 } else { 2.3 })
+}
+
 fn patient_burst(client: u64) -> Load {
     Load { during: FAULT_AT..FAULT_AT + 5.0, patience_secs: 30.0, ..load(client, 40.0) }
 }
@@ -185,6 +213,9 @@ scenarios! {
     dependency_slows_gradually: slow_dependency(|at| (0.1 + 0.2 * (at - FAULT_AT)).clamp(0.1, 2.3)) => loses_one_trial_at_most;
     dependency_hangs_and_recovers: slow_dependency(|at| if (FAULT_AT..60.0).contains(&at) { 100.0 } else { 0.1 }) => loses_nothing;
     slow_dependency_hangs_and_recovers: slow_dependency(|at| if (FAULT_AT..60.0).contains(&at) { 100.0 } else { 0.9 }) => loses_one_trial_at_most;
+    dependency_slows_beside_a_patient_client: slow_dependency_of_a_patient_client(0.3) => does_no_harm;
+    dependency_times_out_beside_a_patient_client: slow_dependency_of_a_patient_client(0.02) => does_no_harm;
+    dependency_times_out_beside_a_new_patient_client: dependency_times_out_just_too_late() => does_no_harm;
     one_path_hangs: from_start(scenario(MANY_WORKERS, [
         load(1, 2.0),
         with_arrival(Load { median_secs: |at| if at < FAULT_AT { 0.2 } else { 100.0 }, ..load(1, 40.0) }, |arrival| arrival.kind = 1),
@@ -200,6 +231,39 @@ scenarios! {
         Load { patience_secs: 30.0, ..load(1, 4.0) },
         Load { during: FAULT_AT..FAULT_AT + 10.0, patience_secs: 0.6, ..load(1, 50.0) },
     ])) => |with, without| with.good[0] >= without.good[0] - 3.0;
+}
+
+/// Returns the mean percentage of one load's good calls, for scenarios in which single seeds vary widely.
+fn mean_good(scenario: &Scenario, load: usize) -> f64 {
+    const SEEDS: u64 = 16;
+    let good = |seed| scenario.run(Some(Limiter::default()), seed).good[load];
+    (0..SEEDS).map(good).sum::<f64>() / SEEDS as f64
+}
+
+#[test]
+fn patient_client_may_cancel_some_calls() {
+    let cancelled = Load { patience_secs: 1.0, ..load(1, 0.3) };
+
+    let good = mean_good(&with_load(flood_beside_a_patient_client(), cancelled), 0);
+    assert!(good >= 97.0, "{good:.1}");
+}
+
+#[test]
+fn patient_calls_of_a_flooding_client_end_no_trial() {
+    let mut scenario = Scenario { measured: 60.0..200.0, ..flood_beside_a_patient_client() };
+    scenario.loads[0] = Load { patience_secs: 60.0, ..load(3, 0.2) };
+
+    let good = mean_good(&scenario, 2);
+    assert!(good >= 60.0, "{good:.1}");
+}
+
+#[test]
+fn dependency_slows_for_patient_calls_of_an_impatient_client() {
+    let mut scenario = slow_dependency_of_a_patient_client(0.3);
+    scenario.loads[2].arrival.client = scenario.loads[1].arrival.client;
+
+    let good = mean_good(&scenario, 2);
+    assert!(good >= 97.0, "{good:.1}");
 }
 
 fn fixed(requests_max: u32) -> Limiter {
