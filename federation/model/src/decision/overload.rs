@@ -351,7 +351,7 @@ impl Limiter {
             };
             self.slots.occupy(id, round, now);
         }
-        AdmissionTicket { id, arrival, arrived_at, admitted_at: now, at_admission: self.detector.begin(arrival.kind) }
+        AdmissionTicket { id, arrival, arrived_at, admitted_at: now, at_admission: self.detector.begin(&arrival, now) }
     }
 
     fn new_waiter(&mut self, arrival: Arrival, now: f64) -> Waiter {

@@ -4,12 +4,14 @@
 //! only become slow. So there are two findings, and a limit is tried only after one of them:
 //!
 //! - A queue explains the waste. The first callers that gave up had found so many requests ahead of them that they had
-//!   to (Little's law), and those requests were answered meanwhile.
+//!   to (Little's law), and those requests were answered meanwhile. Or they came with a failover that has just begun.
 //! - No request is answered, for longer than chance explains. A trial then has nothing to lose. Late answers to a
 //!   patient client do not count: a queue of any length brings them, and that client passes the trial's limit.
 
+use std::ops::Range;
+
 use super::incident::{Incident, Waste};
-use super::{AdmissionTicket, Ending};
+use super::{AdmissionTicket, Arrival, Criticality, Ending};
 
 /// The throughput is measured over at least this time and this many answers.
 const THROUGHPUT_SECS_MIN: f64 = 2.0;
@@ -38,6 +40,11 @@ const WELL_GAP_MAX: f64 = 1.0;
 const CROWD_RATIO: f64 = 2.5;
 const CROWD_MARGIN: f64 = 3.0;
 const SLOWDOWN_RATIO_MAX: f64 = 5.0;
+/// A failover explains waste for this many times the patience, if the latency has risen to this multiple of the usual.
+const NEW_FAILOVER_PATIENCES: f64 = 10.0;
+const FAILOVER_LATENCY_RATIO_MIN: f64 = 1.5;
+/// A failover call begins a new failover if there was none for this long.
+const FAILOVER_PAUSE_SECS: f64 = 60.0;
 /// The weight of one request in the share of wasted ones, and the share up to which an incident counts as sudden.
 const WASTED_WEIGHT: f32 = 1.0 / 64.0;
 const SUDDEN_WASTED_SHARE_MAX: f32 = 0.05;
@@ -131,6 +138,7 @@ impl KindRecord {
 #[derive(Debug, Default)]
 struct Answered {
     admitted_at: f64,
+    latency_secs: f64,
 }
 
 #[derive(Debug, Default)]
@@ -142,6 +150,8 @@ pub(super) struct CollapseDetector {
     silent_since: f64,
     /// The answered request that was admitted last.
     newest_answered: Answered,
+    /// The times of the first and the last call of the latest failover.
+    failover: Option<Range<f64>>,
     /// The answers per second, with the start of the next measurement and the value of `answers` then.
     throughput: Option<f32>,
     measured_from: (f64, u64),
@@ -200,8 +210,13 @@ impl CollapseDetector {
     }
 
     /// Counts an admitted request.
-    pub(super) fn begin(&mut self, kind: u8) -> Snapshot {
-        let ahead = (!self.is_chronic(kind)).then_some(self.in_flight);
+    pub(super) fn begin(&mut self, arrival: &Arrival, now: f64) -> Snapshot {
+        if arrival.criticality == Criticality::Failover {
+            let ongoing = self.failover.as_ref().filter(|calls| now < calls.end + FAILOVER_PAUSE_SECS);
+            self.failover = Some(ongoing.map_or(now, |calls| calls.start)..now);
+        }
+
+        let ahead = (!self.is_chronic(arrival.kind)).then_some(self.in_flight);
         self.in_flight += u32::from(ahead.is_some());
         Snapshot { ahead, answers: self.answers, throughput: self.throughput }
     }
@@ -250,7 +265,7 @@ impl CollapseDetector {
 
         self.answers += 1;
         if admitted_at > self.newest_answered.admitted_at {
-            self.newest_answered = Answered { admitted_at };
+            self.newest_answered = Answered { admitted_at, latency_secs };
         }
         if is_resting {
             self.measure_throughput(now);
@@ -325,7 +340,7 @@ impl CollapseDetector {
         let had_to_wait = ahead >= (answered / 2.0).max(answerable / SLOWDOWN_RATIO_MAX)
             && ahead >= CROWD_RATIO * usual_ahead + CROWD_MARGIN;
         let has_moved_up = answered >= ahead / 2.0 && now - self.silent_since < waited_secs / 2.0;
-        let is_explained = was_well && had_to_wait && has_moved_up;
+        let is_explained = (was_well && had_to_wait && has_moved_up) || self.is_explained_by_failover(ticket, now);
 
         self.end_incident_if_over(now);
         let is_sudden = self.wasted_share <= SUDDEN_WASTED_SHARE_MAX;
@@ -335,6 +350,21 @@ impl CollapseDetector {
 
         self.gap = self.gap.saturating_add(1);
         self.wasted_share += WASTED_WEIGHT * (1.0 - self.wasted_share);
+    }
+
+    /// Whether an abandoned request has come with a new failover, and has waited in line behind a slow answer. This
+    /// needs no counts: a gateway in front of an instance without a sidecar sees too few of the requests in its queue.
+    fn is_explained_by_failover(&self, ticket: &AdmissionTicket, now: f64) -> bool {
+        let waited_secs = now - ticket.arrived_at;
+        let is_new = |calls: &Range<f64>| now < calls.start + NEW_FAILOVER_PATIENCES * waited_secs;
+        let is_new_failover =
+            ticket.arrival.criticality == Criticality::Failover && self.failover.as_ref().is_some_and(is_new);
+
+        let Answered { admitted_at, latency_secs } = self.newest_answered;
+        let usual_secs = self.usual_secs(ticket.arrival.kind).unwrap_or(0.0);
+        let was_in_line = (admitted_at..admitted_at + latency_secs).contains(&ticket.admitted_at);
+        let was_line_slow = latency_secs >= (waited_secs / 2.0).max(FAILOVER_LATENCY_RATIO_MIN * usual_secs);
+        is_new_failover && was_in_line && was_line_slow && self.usual_gap < WELL_GAP_MAX
     }
 
     fn end_incident_if_over(&mut self, now: f64) {

@@ -27,6 +27,7 @@ fn load(client: u64, rate: f64) -> Load {
         median_secs: |_| 0.2,
         sigma: 0.3,
         needs_worker: true,
+        proxy: 0,
     }
 }
 
@@ -69,7 +70,7 @@ fn check(scenario: &Scenario, holds: impl Fn(&Results, &Results) -> bool) {
     let seeds = std::env::var("SIM_SEEDS").map_or(2, |seeds| seeds.parse().expect("a number"));
     let mut failures = Vec::new();
     for seed in 0..seeds {
-        let with = scenario.run(Some(Limiter::default()), seed);
+        let with = scenario.run(Some(Limiter::default), seed);
         let without = scenario.run(None, seed);
         println!("seed {seed}: {with:.1?}, without {:.1?}", without.good);
         if !holds(&with, &without) {
@@ -194,6 +195,17 @@ fn dependency_times_out_just_too_late() -> Scenario {
     for_all_loads(with_load(scenario, newcomer), |load| load.median_secs = |at| if at < FAULT_AT { 0.1 } else { 2.3 })
 }
 
+/// An instance hangs whose answers have always taken more than half of the timeout.
+fn slow_instance_hangs(failover_at: f64) -> Scenario {
+    let regular = Load { median_secs: |at| if at < FAULT_AT { 1.1 } else { 1_000.0 }, sigma: 0.1, ..load(1, 2.0) };
+    let failover = Load { rate: 20.0, during: failover_at..f64::MAX, ..by_failover(regular.clone()) };
+    from_start(scenario(MANY_WORKERS, [regular, failover]))
+}
+
+fn failover_to(scenario: Scenario, began_at: f64) -> Scenario {
+    for_all_loads(scenario, |load| *load = Load { during: began_at..f64::MAX, ..by_failover(load.clone()) })
+}
+
 fn patient_burst(client: u64) -> Load {
     Load { during: FAULT_AT..FAULT_AT + 5.0, patience_secs: 30.0, ..load(client, 40.0) }
 }
@@ -216,6 +228,11 @@ scenarios! {
     dependency_slows_beside_a_patient_client: slow_dependency_of_a_patient_client(0.3) => does_no_harm;
     dependency_times_out_beside_a_patient_client: slow_dependency_of_a_patient_client(0.02) => does_no_harm;
     dependency_times_out_beside_a_new_patient_client: dependency_times_out_just_too_late() => does_no_harm;
+    dependency_slows_long_after_a_failover: failover_to(slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 2.4 }), 0.0) => does_no_harm;
+    failover_to_a_slightly_slow_dependency: failover_to(slow_dependency(|at| if at < FAULT_AT { 0.1 } else { 1.6 }), FAULT_AT - 5.0) => does_no_harm;
+    failover_to_an_instance_that_hangs: slow_instance_hangs(FAULT_AT + 1.0) => does_no_harm;
+    instance_hangs_after_a_failover: slow_instance_hangs(FAULT_AT - 5.0) => does_no_harm;
+    failover_to_a_long_tail: failover_to(from_start(scenario(MANY_WORKERS, [Load { sigma: 1.5, ..load(1, 20.0) }])), FAULT_AT) => |with, _| with.limited_until == 0.0;
     one_path_hangs: from_start(scenario(MANY_WORKERS, [
         load(1, 2.0),
         with_arrival(Load { median_secs: |at| if at < FAULT_AT { 0.2 } else { 100.0 }, ..load(1, 40.0) }, |arrival| arrival.kind = 1),
@@ -236,8 +253,19 @@ scenarios! {
 /// Returns the mean percentage of one load's good calls, for scenarios in which single seeds vary widely.
 fn mean_good(scenario: &Scenario, load: usize) -> f64 {
     const SEEDS: u64 = 16;
-    let good = |seed| scenario.run(Some(Limiter::default()), seed).good[load];
+    let good = |seed| scenario.run(Some(Limiter::default), seed).good[load];
     (0..SEEDS).map(good).sum::<f64>() / SEEDS as f64
+}
+
+/// An instance without a sidecar gets its own cluster's calls from their sidecar, and failover calls from two gateways.
+/// If only the sidecar limits, its callers make way for the failover.
+#[test]
+fn gateways_limit_a_failover_that_they_see_in_part() {
+    let failover = |proxy| Load { proxy, during: AFTER_FAULT, ..by_failover(load(2, 3.2)) };
+    let loads = [load(1, 6.4), failover(1), failover(2)];
+
+    let good = mean_good(&Scenario { measured: FAULT_AT + 15.0..FAULT_AT + 45.0, ..scenario(2, loads) }, 0);
+    assert!(good >= 80.0, "{good:.1}");
 }
 
 #[test]
@@ -272,7 +300,7 @@ fn fixed(requests_max: u32) -> Limiter {
 
 #[test]
 fn fixed_limit_protects_from_the_first_call() {
-    let results = Scenario { measured: FAULT_AT..FAULT_AT + 60.0, ..survivor(2) }.run(Some(fixed(3)), 0);
+    let results = Scenario { measured: FAULT_AT..FAULT_AT + 60.0, ..survivor(2) }.run(Some(|| fixed(3)), 0);
     assert!(results.all_good >= 68.0 && results.good[0] >= 95.0, "{results:.1?}");
 }
 

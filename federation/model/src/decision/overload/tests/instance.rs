@@ -1,5 +1,5 @@
-//! A discrete-event model of one instance behind a limiter. It has a pool of workers and an unbounded queue, and does
-//! not notice that a caller has gone.
+//! A discrete-event model of one instance behind its proxies' limiters. It has a pool of workers and an unbounded
+//! queue, and does not notice that a caller has gone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,6 +23,8 @@ pub(super) struct Load {
     pub(super) median_secs: fn(f64) -> f64,
     pub(super) sigma: f64,
     pub(super) needs_worker: bool,
+    /// The number of the proxy that the calls pass. An instance without a sidecar has several.
+    pub(super) proxy: usize,
 }
 
 #[derive(Clone)]
@@ -68,25 +70,27 @@ struct Call {
 
 struct Run<'a> {
     scenario: &'a Scenario,
-    limiter: Option<Limiter>,
+    /// One for each proxy; empty without protection.
+    limiters: Vec<Limiter>,
     now: f64,
     /// By the bits of their time, which sort like the time, and by a sequence number.
     events: BTreeMap<(u64, usize), Event>,
     scheduled: usize,
     calls: Vec<Call>,
     attempts: Vec<(usize, Place)>,
-    waiting: BTreeMap<WaiterId, usize>,
+    waiting: BTreeMap<(usize, WaiterId), usize>,
     backlog: VecDeque<usize>,
     idle_workers: usize,
     results: Results,
 }
 
 impl Scenario {
-    /// Runs the calls of `seed`, which are the same with and without a `limiter`.
-    pub(super) fn run(&self, limiter: Option<Limiter>, seed: u64) -> Results {
+    /// Runs the calls of `seed`, which are the same with and without limiters.
+    pub(super) fn run(&self, new_limiter: Option<fn() -> Limiter>, seed: u64) -> Results {
+        let last_proxy = self.loads.iter().map(|load| load.proxy).max().expect("a load");
         let mut run = Run {
             scenario: self,
-            limiter,
+            limiters: (0..=last_proxy).filter_map(|_| new_limiter.map(|new| new())).collect(),
             now: 0.0,
             events: BTreeMap::new(),
             scheduled: 0,
@@ -152,7 +156,7 @@ impl Run<'_> {
                 }
             }
             Event::Tick => {
-                if self.limiter.as_ref().is_some_and(|limiter| limiter.requests_max().is_some()) {
+                if self.limiters.iter().any(|limiter| limiter.requests_max().is_some()) {
                     self.results.limited_until = self.now;
                 }
                 if self.now < 2.0 * self.scenario.measured.end {
@@ -168,11 +172,11 @@ impl Run<'_> {
         let attempt = self.attempts.len();
         self.attempts.push((call, Place::Ended));
 
-        let Load { patience_secs, arrival, .. } = *self.load_of(attempt);
+        let Load { patience_secs, arrival, proxy, .. } = *self.load_of(attempt);
         self.schedule(self.now + patience_secs, Event::GiveUp(attempt));
 
         let time = self.now * self.scenario.time_scale;
-        let admission = match &mut self.limiter {
+        let admission = match self.limiters.get_mut(proxy) {
             Some(limiter) => limiter.arrive(arrival, time),
             None => Limiter::default().arrive(arrival, time),
         };
@@ -180,7 +184,7 @@ impl Run<'_> {
             Admission::Admitted(ticket) => self.admit(attempt, ticket),
             Admission::Queued(id) => {
                 self.attempts[attempt].1 = Place::Queued(id);
-                self.waiting.insert(id, attempt);
+                self.waiting.insert((proxy, id), attempt);
             }
             Admission::Refused => self.refuse(attempt),
         }
@@ -188,11 +192,13 @@ impl Run<'_> {
 
     fn apply_verdicts(&mut self) {
         let time = self.now * self.scenario.time_scale;
-        while let Some((id, ticket)) = self.limiter.as_mut().and_then(|limiter| limiter.next_verdict(time)) {
-            let attempt = self.waiting.remove(&id).expect("a waiting request");
-            match ticket {
-                Some(ticket) => self.admit(attempt, ticket),
-                None => self.refuse(attempt),
+        for proxy in 0..self.limiters.len() {
+            while let Some((id, ticket)) = self.limiters[proxy].next_verdict(time) {
+                let attempt = self.waiting.remove(&(proxy, id)).expect("a waiting request");
+                match ticket {
+                    Some(ticket) => self.admit(attempt, ticket),
+                    None => self.refuse(attempt),
+                }
             }
         }
     }
@@ -230,11 +236,12 @@ impl Run<'_> {
     /// Ends an attempt, and returns whether its caller was still waiting.
     fn end(&mut self, attempt: usize, ending: Ending) -> bool {
         let time = self.now * self.scenario.time_scale;
-        match (std::mem::replace(&mut self.attempts[attempt].1, Place::Ended), &mut self.limiter) {
+        let proxy = self.load_of(attempt).proxy;
+        match (std::mem::replace(&mut self.attempts[attempt].1, Place::Ended), self.limiters.get_mut(proxy)) {
             (Place::Ended, _) => return false,
             (Place::Admitted(ticket), Some(limiter)) => limiter.finish(&ticket, ending, time),
             (Place::Queued(id), Some(limiter)) => {
-                self.waiting.remove(&id);
+                self.waiting.remove(&(proxy, id));
                 limiter.leave(id, time);
             }
             (_, None) => {}
