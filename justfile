@@ -111,6 +111,10 @@ sim-residency SEED:
 sim-standby SEED:
     SIM_SEED={{SEED}} cargo test --workspace --lib simulation::standby
 
+# The loss of a cluster with two gateways, with one seed
+sim-partition SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::partition
+
 # One scenario of a cluster that is alive and bad, with one seed
 sim-brownout SCENARIO SEED:
     SIM_SEED={{SEED}} cargo test --workspace --lib simulation::brownout::{{SCENARIO}} -- --ignored --exact --nocapture

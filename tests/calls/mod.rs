@@ -15,6 +15,7 @@ mod ledger;
 mod links;
 mod network;
 mod overload;
+mod partition;
 mod residency;
 mod sites;
 mod standby;

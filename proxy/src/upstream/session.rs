@@ -65,6 +65,15 @@ enum DialState {
     Ended(Result<Arc<Session>, DialError>),
 }
 
+/// The answer that shows that a destination is alive.
+#[derive(Clone, Copy)]
+pub(crate) enum RequiredAnswer {
+    /// One on the destination's own session, after its handshake.
+    FromSession { since: Instant },
+    /// One on any session to the destination's address, or a handshake there.
+    FromAddress { since: Instant },
+}
+
 /// A data plane, and the service that it is called for.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionTarget<'a> {
@@ -149,17 +158,21 @@ impl SessionPool {
         self.lease(callee, true, stall_signal).await
     }
 
-    /// Waits for a session to `callee` and, if `since` is set, for an answer from the peer after that time. Returns
-    /// false if no session can be opened, or the peer refuses it.
+    /// Waits for a session to `callee`, and for the `required` answer. Returns false if no session can be opened, or
+    /// the peer refuses it.
     pub(crate) async fn is_alive(
         &self,
         callee: SessionTarget<'_>,
-        since: Option<Instant>,
+        required: RequiredAnswer,
         stall_signal: &StallSignal,
     ) -> bool {
         loop {
             let Ok(lease) = self.lease(callee, false, stall_signal).await else { return false };
-            if since.is_none_or(|since| lease.has_answered_since(since)) && !lease.liveness().is_unconfirmed() {
+            let has_answered = match required {
+                RequiredAnswer::FromSession { since } => lease.has_answered_since(since),
+                RequiredAnswer::FromAddress { since } => self.has_answered_since(callee.key, since),
+            };
+            if has_answered && !lease.liveness().is_unconfirmed() {
                 return true;
             }
 

@@ -21,7 +21,7 @@ use super::{ATTEMPTS_MAX, AttemptFailure};
 use crate::upstream::balance::hangs::CallKind;
 use crate::upstream::balance::locality::standby::StandbyGate;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
-use crate::upstream::session::{PendingSession, SessionPool, SessionReadiness, SessionTarget};
+use crate::upstream::session::{PendingSession, RequiredAnswer, SessionPool, SessionReadiness, SessionTarget};
 use crate::upstream::stall::{StallSignal, WatchOutcome};
 
 /// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
@@ -299,11 +299,15 @@ impl OpenDestinations<'_> {
         let is_alive = {
             let callee =
                 SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
-            // At the stalled address, require a recent response: other sessions may not have noticed yet that the
-            // gateway hangs.
-            let answer_after = (callee.key.address() == stalled.address()).then_some(since);
+            // Other sessions may not have noticed yet that the gateway hangs, or that its whole region is cut off. A
+            // request is hedged only once, and would wait for them for a minute.
+            let required = if callee.key.address() == stalled.address() {
+                RequiredAnswer::FromSession { since }
+            } else {
+                RequiredAnswer::FromAddress { since }
+            };
             let stall_signal = StallSignal::default();
-            let mut alive = pin!(sessions.is_alive(callee, answer_after, &stall_signal));
+            let mut alive = pin!(sessions.is_alive(callee, required, &stall_signal));
 
             let first = stall_signal.watch_attempt(alive.as_mut(), None).await;
             if !matches!(first, WatchOutcome::Ended(true)) && callee.key != stalled {

@@ -14,7 +14,7 @@ use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ClusterOutage, StandbyGate};
-use crate::upstream::session::{SessionPool, SessionTarget};
+use crate::upstream::session::{RequiredAnswer, SessionPool, SessionTarget};
 use crate::upstream::stall::StallSignal;
 
 /// The length of a round of probes before the decision, and after it. A dial that takes longer continues in the pool.
@@ -115,8 +115,9 @@ impl OutageProbes {
     async fn probe(&self, destination: &Upstream) -> Option<UpstreamKey> {
         let key = destination.key(self.gate.port);
         let callee = SessionTarget { destination, key: &key, service: &self.service.name, site: &self.site };
-        let is_alive = !destination.has_session()
-            || self.sessions.is_alive(callee, Some(self.noticed_at), &StallSignal::default()).await;
+        let required = RequiredAnswer::FromSession { since: self.noticed_at };
+        let is_alive =
+            !destination.has_session() || self.sessions.is_alive(callee, required, &StallSignal::default()).await;
         is_alive.then_some(key)
     }
 
