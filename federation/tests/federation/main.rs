@@ -110,7 +110,10 @@ async fn lost_voter_is_replaced_so_that_quorum_survives_a_second_loss() {
         gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
     }
     eu.stop().await;
-    east.stands("another one votes", |status| status.voters == [1, 2, 4]).await;
+    // Until the survivors have the change's last entry, they also need a majority of the former voters.
+    for gateway in [&east, &west, &ap] {
+        gateway.stands("another one votes", |status| status.voters == [1, 2, 4]).await;
+    }
     ap.stands("it knows", |status| status.role == Role::Follower).await;
     // The root key is sealed to the new voter, so that a gateway can still sign after the next loss.
     east.sees("the root sealed to it", |registry| {
