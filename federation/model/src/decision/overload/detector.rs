@@ -134,9 +134,8 @@ impl KindRecord {
     }
 }
 
-/// A request that was answered.
 #[derive(Debug, Default)]
-struct Answered {
+struct AnsweredRequest {
     admitted_at: f64,
     latency_secs: f64,
 }
@@ -149,7 +148,7 @@ pub(super) struct CollapseDetector {
     /// The time of the last answer that has [ended a silence](Self::end_silence).
     silent_since: f64,
     /// The answered request that was admitted last.
-    newest_answered: Answered,
+    newest_answered: AnsweredRequest,
     /// The times of the first and the last call of the latest failover.
     failover: Option<Range<f64>>,
     /// The answers per second, with the start of the next measurement and the value of `answers` then.
@@ -265,7 +264,7 @@ impl CollapseDetector {
 
         self.answers += 1;
         if admitted_at > self.newest_answered.admitted_at {
-            self.newest_answered = Answered { admitted_at, latency_secs };
+            self.newest_answered = AnsweredRequest { admitted_at, latency_secs };
         }
         if is_resting {
             self.measure_throughput(now);
@@ -360,7 +359,7 @@ impl CollapseDetector {
         let is_new_failover =
             ticket.arrival.criticality == Criticality::Failover && self.failover.as_ref().is_some_and(is_new);
 
-        let Answered { admitted_at, latency_secs } = self.newest_answered;
+        let AnsweredRequest { admitted_at, latency_secs } = self.newest_answered;
         let usual_secs = self.usual_secs(ticket.arrival.kind).unwrap_or(0.0);
         let was_in_line = (admitted_at..admitted_at + latency_secs).contains(&ticket.admitted_at);
         let was_line_slow = latency_secs >= (waited_secs / 2.0).max(FAILOVER_LATENCY_RATIO_MIN * usual_secs);
