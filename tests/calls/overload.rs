@@ -121,10 +121,8 @@ scenarios! {
     region_dies_with_grpc: Scenario { is_grpc: true, ..survivor() } => survives;
     region_dies_with_twenty_callers: for_all_loads(survivor(), |load| load.callers = 10) => survives;
     region_dies_with_grpc_without_sidecars: Scenario { is_grpc: true, sidecars: Sidecars::None, ..survivor() } => survives;
-    // Three proxies limit each instance on their own, so its cluster's callers get 58 to 99 %, depending on the seed.
-    // The limiter's own tests check their mean.
     region_dies_with_sidecars_only_at_callers: Scenario { sidecars: Sidecars::OnlyCallers, ..survivor() }
-        => |results, _| results.all >= 55.0 && results.good[0] >= 50.0;
+        => |results, _| results.all >= 55.0 && results.good[0] >= 60.0;
     region_dies_with_a_fixed_limit: Scenario { limit: ConcurrencyLimit::fixed(3).expect("valid"), ..survivor() } => survives;
     region_dies_with_many_workers: for_all_loads(Scenario { workers: 16, measured: 15.0..25.0, ..survivor() }, |load| load.rate *= 8.0) => survives;
     region_dies_with_a_long_tail: for_all_loads(Scenario { workers: 4, ..survivor() }, |load| *load = Load { rate: 2.0 * load.rate, median_secs: |_| 0.127, sigma: 1.0, ..load.clone() })
