@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::federation::GATEWAYS;
 use super::ledger::{Call, Kind};
-use super::network::{Network, Outage};
-use super::world::{READER, World};
+use super::network::Network;
+use super::world::World;
 use super::{check_seeds, clients, seeds};
 
 /// The time within which a read must have its answer from another cluster.
@@ -21,14 +21,7 @@ fn read_under_way_is_hedged_to_another_cluster() {
             let world = World::start(network).await;
             let cutting = async {
                 sleep(Duration::from_secs(5)).await;
-                let outage = Outage { until: Instant::now() + Duration::from_secs(20), drops: true };
-                let (lost, others): (Vec<_>, Vec<_>) = GATEWAYS.into_iter().partition(|gateway| gateway.0 == 1);
-                for other in others.into_iter().chain([READER]) {
-                    for gateway in &lost {
-                        world.network.interrupt(other.ip(), gateway.ip(), outage);
-                        world.network.interrupt(gateway.ip(), other.ip(), outage);
-                    }
-                }
+                tokio::join!(world.cut_off(GATEWAYS[1], 20_000), world.cut_off(GATEWAYS[2], 20_000));
             };
             tokio::join!(cutting, clients::run(&world, &[Kind::Get]));
             std::mem::take(&mut world.ledger().calls)

@@ -49,22 +49,6 @@ fn expect(kind: Kind, at_standby: Option<&[Range<f64>; 2]>, fault: impl AsyncFn(
     });
 }
 
-/// Cuts `gateway` off from the callers and from all other clusters, so that no relay reaches it either.
-async fn cut_link(world: &World, gateway: Host, millis: u64) {
-    let others = GATEWAYS.into_iter().filter(|other| other.0 != gateway.0);
-    cut_links(world, gateway, others.chain([WRITERS]), millis).await;
-}
-
-async fn cut_links(world: &World, gateway: Host, others: impl IntoIterator<Item = Host>, millis: u64) {
-    let duration = Duration::from_millis(millis);
-    let outage = Outage { until: Instant::now() + duration, drops: true };
-    for other in others {
-        world.network.interrupt(other.ip(), gateway.ip(), outage);
-        world.network.interrupt(gateway.ip(), other.ip(), outage);
-    }
-    sleep(duration).await;
-}
-
 async fn restart(world: &Arc<World>, program: Program, millis: u64) {
     let host = if program == Program::Gateway { GATEWAYS[3] } else { MACHINES[3] };
     restart_at(world, program, host, millis).await;
@@ -82,7 +66,7 @@ fn repeated_short_outages_do_not_open_the_standby() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
         expect(kind, None, async |world| {
             for millis in [400, 400, 400, 900, 900, 1_500] {
-                cut_link(world, GATEWAYS[3], millis).await;
+                world.cut_off(GATEWAYS[3], millis).await;
                 sleep(Duration::from_secs(2)).await;
             }
         });
@@ -100,21 +84,21 @@ fn calls_wait_for_a_short_restart() {
 fn restart_of_one_gateway_while_another_is_unreachable_does_not_open_the_standby() {
     expect(Kind::Stock, None, async |world| {
         let restart = restart_at(world, Program::Gateway, GATEWAYS[2], 1_700);
-        tokio::join!(cut_link(world, GATEWAYS[1], 6_000), restart);
+        tokio::join!(world.cut_off(GATEWAYS[1], 6_000), restart);
     });
 }
 
 #[test]
 fn unreachable_site_fails_over_after_the_standby_delay_until_it_recovers() {
     for kind in [Kind::ImpatientOrder, Kind::OrderOverTcp] {
-        expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| cut_link(world, GATEWAYS[3], 20_000).await);
+        expect(kind, Some(&[3.0..6.0, 18.0..23.0]), async |world| world.cut_off(GATEWAYS[3], 20_000).await);
     }
 }
 
 #[test]
 fn site_that_a_relay_still_reaches_keeps_the_calls() {
     expect(Kind::ImpatientOrder, None, async |world| {
-        cut_links(world, GATEWAYS[3], [WRITERS, GATEWAYS[0]], 20_000).await
+        world.cut_links(GATEWAYS[3], [WRITERS, GATEWAYS[0]], 20_000).await
     });
 }
 
@@ -145,7 +129,7 @@ fn site_that_refuses_connections_fails_over_after_the_standby_delay() {
 #[test]
 fn callers_own_outage_does_not_open_a_standby_that_recovers_first() {
     expect(Kind::ImpatientOrder, None, async |world| {
-        let cut = |gateway: usize, millis| cut_link(world, GATEWAYS[gateway], millis);
+        let cut = |gateway: usize, millis| world.cut_off(GATEWAYS[gateway], millis);
         tokio::join!(cut(1, 12_000), cut(2, 12_000), cut(3, 13_000));
     });
 }

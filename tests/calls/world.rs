@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 
 use super::applications;
 use super::applications::port;
-use super::federation::{Federation, Host, Program, Running};
+use super::federation::{Federation, GATEWAYS, Host, Program, Running};
 use super::ledger::{Ledger, Roles};
-use super::network::Network;
+use super::network::{Network, Outage};
 use super::residency;
 
 pub(super) const MACHINES: [Host; 4] = [Host(0, 21), Host(1, 21), Host(1, 22), Host(2, 21)];
@@ -79,6 +79,23 @@ impl World {
 
     pub(super) fn running(&self) -> MutexGuard<'_, Running> {
         self.federation.running()
+    }
+
+    /// Drops all packets between `host` and `others`, and waits until that ends.
+    pub(super) async fn cut_links(&self, host: Host, others: impl IntoIterator<Item = Host>, millis: u64) {
+        let duration = Duration::from_millis(millis);
+        let outage = Outage { until: Instant::now() + duration, drops: true };
+        for other in others {
+            self.network.interrupt(other.ip(), host.ip(), outage);
+            self.network.interrupt(host.ip(), other.ip(), outage);
+        }
+        sleep(duration).await;
+    }
+
+    /// Cuts `gateway` off from the callers and from all other clusters, so that no relay reaches it either.
+    pub(super) async fn cut_off(&self, gateway: Host, millis: u64) {
+        let others = GATEWAYS.into_iter().filter(|other| other.0 != gateway.0);
+        self.cut_links(gateway, others.chain([WRITERS, READER]), millis).await;
     }
 
     /// Records new roles, and writes the catalogs that follow from them.
