@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The number of samples kept. Their median follows a change after four samples, and ignores three outliers.
-const SAMPLES: usize = 7;
+pub const SAMPLES: usize = 7;
 /// The minimum hedge delay. A throttled process may get no CPU time for two of Linux's 100 ms quota periods.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(300);
 /// The maximum hedge delay. A longer round trip indicates an outage, not the path's latency.
