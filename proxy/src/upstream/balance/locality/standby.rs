@@ -208,21 +208,21 @@ impl StandbyGate {
         let now = Instant::now();
         let cluster = attempt.key.cluster().cloned();
         self.state.lock().last_call_at = now;
-        let is_first = self.update_outage(&cluster, |outage| {
+        let new_outage = self.update_outage(&cluster, |outage| {
             if attempt.is_refusal {
                 outage.record_refusal(attempt.key, now);
             }
-            outage.record_unanswered(attempt.since)
+            outage.record_unanswered(attempt.since, now)
         });
 
-        if is_first {
+        if let Some(since) = new_outage {
             let probes = OutageProbes {
                 gate: self.clone(),
                 sessions: sessions.clone(),
                 site: site.clone(),
                 service: service.clone(),
                 cluster,
-                since: attempt.since,
+                since,
                 noticed_at: now,
                 round_trip: sessions.path_times(attempt.key).and_then(|times| times.ping),
             };

@@ -22,6 +22,9 @@ use tokio::time::Instant;
 const PROBING_AFTER_CALL: Duration = Duration::from_secs(600);
 /// How long refusals count after the last call. No probe would notice that the application is back.
 const REFUSALS_AFTER_CALL: Duration = Duration::from_secs(60);
+/// How much of an attempt's wait counts for the delay: the hedge delay of a near path. A session may take 5 s to notice
+/// a stall, and no probe has asked the cluster's other gateways meanwhile.
+const UNPROBED_WAIT_MAX: Duration = Duration::from_millis(750);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OutageState {
@@ -42,7 +45,7 @@ pub(super) struct ClusterOutage {
 }
 
 impl ClusterOutage {
-    /// The start of the first unanswered attempt.
+    /// The start of the outage.
     pub(super) fn since(&self) -> Option<Instant> {
         match self.state {
             OutageState::Reachable => None,
@@ -79,14 +82,17 @@ impl ClusterOutage {
         pause > lifetime
     }
 
-    /// Records an attempt that has had no answer since `since`. Returns whether probes must begin.
-    pub(super) fn record_unanswered(&mut self, since: Instant) -> bool {
-        let is_first = self.state == OutageState::Reachable;
-        if is_first {
-            self.state = OutageState::Suspected(since);
-            self.restarted_at = None;
+    /// Records an attempt that has had no answer since `since`. Returns the start of the outage if it is new, so that
+    /// probes must begin.
+    pub(super) fn record_unanswered(&mut self, since: Instant, now: Instant) -> Option<Instant> {
+        if self.state != OutageState::Reachable {
+            return None;
         }
-        is_first
+
+        let began_at = now - (now - since).min(UNPROBED_WAIT_MAX);
+        self.state = OutageState::Suspected(began_at);
+        self.restarted_at = None;
+        Some(began_at)
     }
 
     pub(super) fn record_refusal(&mut self, key: &UpstreamKey, now: Instant) {
@@ -118,8 +124,8 @@ impl ClusterOutage {
 mod tests {
     use super::*;
 
-    /// Each event has its second, and its instances: `!` is an unanswered attempt, `x` a refusal, and `?` a round of
-    /// probes with the instances that answered. The delay is 3 s.
+    /// Each event has its second, and its instances: `!` is an unanswered attempt, `~` one that has waited since second
+    /// 0, `x` a refusal, and `?` a round of probes with the instances that answered. The delay is 3 s.
     fn is_unreachable_after(events: &str) -> bool {
         let start = Instant::now();
         let mut outage = ClusterOutage::default();
@@ -130,7 +136,7 @@ mod tests {
                 outage.record_probes(&keys, Duration::from_secs(3), now);
             } else {
                 keys.iter().for_each(|key| outage.record_refusal(key, now));
-                outage.record_unanswered(now);
+                outage.record_unanswered(if event[1] == b'~' { start } else { now }, now);
             }
         }
         outage.is_unreachable()
@@ -141,6 +147,8 @@ mod tests {
         for (events, expected, case) in [
             ("0! 2?", false, "a short silence"),
             ("0! 2! 3?", true, "counted across calls"),
+            ("4~ 5? 6?", false, "a stall that is noticed late"),
+            ("4~ 7?", true, "the same, after the probes"),
             ("0! 1?a 2! 4?", false, "two short losses"),
             ("0! 3? 4?a", false, "recovery"),
             ("0xa 9?a", false, "one refusal, and then a slow call"),
