@@ -6,7 +6,7 @@
 //!
 //! | module | question |
 //! | --- | --- |
-//! | `detector`, `incident` | Is work being wasted, and does a queue explain it? Until then, there is no limit. |
+//! | `detector`, `incident`, `line` | Is work being wasted, and does a queue explain it? Until then, there is no limit. |
 //! | `adaptive`, `round` | Do fewer requests at once bring more good answers, and how many keep the workers busy? |
 //! | `slots` | Which requests occupy the instance? |
 //! | `queue`, `clients` | Which request is next, and whose requests may be refused? |
@@ -20,6 +20,7 @@ mod clients;
 mod detector;
 mod fixed;
 mod incident;
+mod line;
 mod queue;
 mod report;
 mod request;

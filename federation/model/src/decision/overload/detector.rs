@@ -4,13 +4,14 @@
 //! only become slow. So there are two findings, and a limit is tried only after one of them:
 //!
 //! - A queue explains the waste. The first callers that gave up had found so many requests ahead of them that they had
-//!   to (Little's law), and those requests were answered meanwhile. Or they came with a failover that has just begun.
+//!   to (Little's law), and those requests were answered meanwhile. Or they waited behind a line of slow answers.
 //! - No request is answered, for longer than chance explains. A trial then has nothing to lose. Late answers to a
 //!   patient client do not count: a queue of any length brings them, and that client passes the trial's limit.
 
 use std::ops::Range;
 
-use super::incident::{Incident, Waste};
+use super::incident::{Incident, QueueEvidence, Waste};
+use super::line::{AnswerLine, LineShape};
 use super::{AdmissionTicket, Arrival, Criticality, Ending};
 
 /// The throughput is measured over at least this time and this many answers.
@@ -40,9 +41,8 @@ const WELL_GAP_MAX: f64 = 1.0;
 const CROWD_RATIO: f64 = 2.5;
 const CROWD_MARGIN: f64 = 3.0;
 const SLOWDOWN_RATIO_MAX: f64 = 5.0;
-/// A failover explains waste for this many times the patience, if the latency has risen to this multiple of the usual.
+/// A failover makes a queue likely for this many times the patience.
 const NEW_FAILOVER_PATIENCES: f64 = 10.0;
-const FAILOVER_LATENCY_RATIO_MIN: f64 = 1.5;
 /// A failover call begins a new failover if there was none for this long.
 const FAILOVER_PAUSE_SECS: f64 = 60.0;
 /// The weight of one request in the share of wasted ones, and the share up to which an incident counts as sudden.
@@ -135,20 +135,16 @@ impl KindRecord {
 }
 
 #[derive(Debug, Default)]
-struct AnsweredRequest {
-    admitted_at: f64,
-    latency_secs: f64,
-}
-
-#[derive(Debug, Default)]
 pub(super) struct CollapseDetector {
     /// The number of requests at the instance whose callers still wait, except those of chronic kinds.
     in_flight: u32,
     answers: u64,
     /// The time of the last answer that has [ended a silence](Self::end_silence).
     silent_since: f64,
-    /// The answered request that was admitted last.
-    newest_answered: AnsweredRequest,
+    /// The latest admission of a request that was answered.
+    newest_answered_admission: f64,
+    /// The answers to all kinds that are not chronic.
+    line: AnswerLine,
     /// The times of the first and the last call of the latest failover.
     failover: Option<Range<f64>>,
     /// The answers per second, with the start of the next measurement and the value of `answers` then.
@@ -202,7 +198,7 @@ impl CollapseDetector {
     /// Classifies the answer to a request. Without an incident, no caller's patience is known and none is late.
     pub(super) fn timeliness(&self, ticket: &AdmissionTicket, now: f64) -> Timeliness {
         match self.patience_secs().map(|patience_secs| ticket.admitted_at + patience_secs) {
-            Some(due_at) if self.newest_answered.admitted_at > due_at => Timeliness::Overtaken,
+            Some(due_at) if self.newest_answered_admission > due_at => Timeliness::Overtaken,
             Some(due_at) if now > due_at => Timeliness::Late,
             _ => Timeliness::Timely,
         }
@@ -258,13 +254,15 @@ impl CollapseDetector {
             record.record_latency(latency_secs, now);
         }
         record.answers_in_a_row = (record.answers_in_a_row + 1).min(DEPENDABLE_ANSWERS);
+        let usual_secs = f64::from(record.usual_secs);
         if record.overtaken_share > 0.0 {
             self.update_overtaken_share(kind, 0.0);
         }
 
         self.answers += 1;
-        if admitted_at > self.newest_answered.admitted_at {
-            self.newest_answered = AnsweredRequest { admitted_at, latency_secs };
+        self.newest_answered_admission = self.newest_answered_admission.max(admitted_at);
+        if !self.is_chronic(kind) {
+            self.line.record_answer(admitted_at, usual_secs, now);
         }
         if is_resting {
             self.measure_throughput(now);
@@ -328,42 +326,48 @@ impl CollapseDetector {
     }
 
     fn record_waste(&mut self, ticket: &AdmissionTicket, now: f64) {
-        let Snapshot { ahead, answers, throughput } = ticket.at_admission;
-        let ahead = f64::from(ahead.unwrap_or(0));
+        let Snapshot { answers, throughput, .. } = ticket.at_admission;
         let waited_secs = now - ticket.arrived_at;
         let answered = (self.answers - answers) as f64;
         let answerable = throughput.map_or(answered, |rate| f64::from(rate) * waited_secs);
-
-        let was_well = self.answers >= WELL_ANSWERS_MIN && self.usual_gap < WELL_GAP_MAX;
-        let usual_ahead = answerable / waited_secs * self.usual_secs(ticket.arrival.kind).unwrap_or(0.0);
-        let had_to_wait = ahead >= (answered / 2.0).max(answerable / SLOWDOWN_RATIO_MAX)
-            && ahead >= CROWD_RATIO * usual_ahead + CROWD_MARGIN;
-        let has_moved_up = answered >= ahead / 2.0 && now - self.silent_since < waited_secs / 2.0;
-        let is_explained = (was_well && had_to_wait && has_moved_up) || self.is_explained_by_failover(ticket, now);
+        let waste = Waste { kind: ticket.arrival.kind, waited_secs, answered, answerable };
+        let evidence = self.queue_evidence(ticket, &waste, now);
 
         self.end_incident_if_over(now);
         let is_sudden = self.wasted_share <= SUDDEN_WASTED_SHARE_MAX;
         let incident = self.incident.get_or_insert_with(|| Box::new(Incident::new(is_sudden, now)));
-        incident
-            .record_waste(&Waste { kind: ticket.arrival.kind, waited_secs, answered, answerable, is_explained }, now);
+        incident.record_waste(&waste, evidence, now);
 
         self.gap = self.gap.saturating_add(1);
         self.wasted_share += WASTED_WEIGHT * (1.0 - self.wasted_share);
     }
 
-    /// Whether an abandoned request has come with a new failover, and has waited in line behind a slow answer. This
-    /// needs no counts: a gateway in front of an instance without a sidecar sees too few of the requests in its queue.
-    fn is_explained_by_failover(&self, ticket: &AdmissionTicket, now: f64) -> bool {
-        let waited_secs = now - ticket.arrived_at;
-        let is_new = |calls: &Range<f64>| now < calls.start + NEW_FAILOVER_PATIENCES * waited_secs;
+    fn queue_evidence(&self, ticket: &AdmissionTicket, waste: &Waste, now: f64) -> QueueEvidence {
+        if self.usual_gap >= WELL_GAP_MAX {
+            return QueueEvidence::Absent;
+        }
+
+        let is_new = |calls: &Range<f64>| now < calls.start + NEW_FAILOVER_PATIENCES * waste.waited_secs;
         let is_new_failover =
             ticket.arrival.criticality == Criticality::Failover && self.failover.as_ref().is_some_and(is_new);
+        match (self.line.shape_ahead_of(ticket, now), is_new_failover) {
+            (Some(LineShape::Growing), true) => QueueEvidence::Strong,
+            (Some(LineShape::Growing), false) | (Some(LineShape::Short), true) => QueueEvidence::Present,
+            _ if self.was_in_crowd(ticket, waste, now) => QueueEvidence::Present,
+            _ => QueueEvidence::Absent,
+        }
+    }
 
-        let AnsweredRequest { admitted_at, latency_secs } = self.newest_answered;
-        let usual_secs = self.usual_secs(ticket.arrival.kind).unwrap_or(0.0);
-        let was_in_line = (admitted_at..admitted_at + latency_secs).contains(&ticket.admitted_at);
-        let was_line_slow = latency_secs >= (waited_secs / 2.0).max(FAILOVER_LATENCY_RATIO_MIN * usual_secs);
-        is_new_failover && was_in_line && was_line_slow && self.usual_gap < WELL_GAP_MAX
+    /// Whether an abandoned request had found enough others ahead of it to explain its wait, and has moved up.
+    fn was_in_crowd(&self, ticket: &AdmissionTicket, waste: &Waste, now: f64) -> bool {
+        let Waste { kind, waited_secs, answered, answerable } = *waste;
+        let ahead = f64::from(ticket.at_admission.ahead.unwrap_or(0));
+        let usual_ahead = answerable / waited_secs * self.usual_secs(kind).unwrap_or(0.0);
+
+        let had_to_wait = ahead >= (answered / 2.0).max(answerable / SLOWDOWN_RATIO_MAX)
+            && ahead >= CROWD_RATIO * usual_ahead + CROWD_MARGIN;
+        let has_moved_up = answered >= ahead / 2.0 && now - self.silent_since < waited_secs / 2.0;
+        self.answers >= WELL_ANSWERS_MIN && had_to_wait && has_moved_up
     }
 
     fn end_incident_if_over(&mut self, now: f64) {

@@ -13,6 +13,9 @@ const PATIENCE_SAMPLES: u32 = 16;
 /// The number of an incident's first abandoned requests that show its cause, and how many a queue must explain.
 const ONSET_REQUESTS: u32 = 4;
 const ONSET_EXPLAINED_MIN: u32 = 3;
+/// With strong evidence, this many of them are an onset and a collapse. A gateway may see no more: the sidecars of the
+/// instance's own callers soon limit their calls, and so make way for its failover.
+const ONSET_PROVEN_MIN: u32 = 2;
 /// A growing queue leads to a collapse within this many times the patience, or this many abandoned requests. Waste that
 /// stays partial for longer has another cause.
 const YOUNG_PATIENCES: f64 = 3.0;
@@ -36,8 +39,15 @@ pub(super) struct Waste {
     /// The number of answers during its wait, and the number that the earlier throughput promised.
     pub(super) answered: f64,
     pub(super) answerable: f64,
-    /// Whether a queue explains it.
-    pub(super) is_explained: bool,
+}
+
+/// The evidence that a queue explains a [`Waste`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueueEvidence {
+    Absent,
+    Present,
+    /// The answers show a queue, and a new failover is a cause for one.
+    Strong,
 }
 
 /// The latest requests, if nearly none was answered in time.
@@ -63,8 +73,9 @@ pub(super) struct Incident {
     score: f64,
     abandoned: u32,
     last_abandoned_at: f64,
-    /// The number of the first abandoned requests that a queue explains.
+    /// The number of the first abandoned requests that a queue explains, and of those with strong evidence.
     explained: u32,
+    proven: u32,
     streak: Streak,
 }
 
@@ -73,7 +84,7 @@ impl Incident {
         Self { began_at: now, is_sudden, ..Self::default() }
     }
 
-    pub(super) fn record_waste(&mut self, waste: &Waste, now: f64) {
+    pub(super) fn record_waste(&mut self, waste: &Waste, evidence: QueueEvidence, now: f64) {
         self.abandoned = self.abandoned.saturating_add(1);
         self.last_abandoned_at = now;
         self.score = (self.score + 1.0).min(SCORE_MAX);
@@ -83,7 +94,8 @@ impl Incident {
 
         self.answered_per_patience = self.answered_per_patience.max(waste.answered);
         if self.abandoned <= ONSET_REQUESTS {
-            self.explained += u32::from(waste.is_explained);
+            self.explained += u32::from(evidence != QueueEvidence::Absent);
+            self.proven += u32::from(evidence == QueueEvidence::Strong);
             self.answerable_per_patience = self.answerable_per_patience.max(waste.answerable);
         }
 
@@ -117,14 +129,25 @@ impl Incident {
     /// Whether the incident began as a growing queue makes it.
     pub(super) fn is_explained_by_queue(&self, now: f64) -> bool {
         let is_young = self.abandoned <= YOUNG_ABANDONED || now < self.began_at + YOUNG_PATIENCES * self.patience_secs;
-        is_young && self.abandoned >= ONSET_REQUESTS && self.explained >= ONSET_EXPLAINED_MIN
+        let is_explained = self.abandoned >= ONSET_REQUESTS && self.explained >= ONSET_EXPLAINED_MIN;
+        is_young && (is_explained || self.is_proven_onset())
+    }
+
+    fn is_proven_onset(&self) -> bool {
+        self.abandoned <= ONSET_REQUESTS && self.proven >= ONSET_PROVEN_MIN
     }
 
     /// Whether nearly no request is answered in time.
     pub(super) fn is_collapse(&self, now: f64) -> bool {
         let Streak { length, late_answers, began_at } = self.streak;
-        let is_sudden = self.is_sudden && self.abandoned <= SUDDEN_ABANDONED_MAX;
-        length >= if is_sudden { SUDDEN_STREAK_MIN } else { STREAK_MIN }
+        let length_min = if self.is_proven_onset() {
+            ONSET_PROVEN_MIN
+        } else if self.is_sudden && self.abandoned <= SUDDEN_ABANDONED_MAX {
+            SUDDEN_STREAK_MIN
+        } else {
+            STREAK_MIN
+        };
+        length >= length_min
             && now >= began_at + STREAK_PATIENCES * self.patience_secs
             && late_answers / LATE_ANSWERS_MAX <= length
     }
@@ -132,6 +155,7 @@ impl Incident {
     /// Continues the incident after a limit has not helped. No queue explains it then.
     pub(super) fn continue_unexplained(&mut self, now: f64) {
         self.explained = 0;
+        self.proven = 0;
         self.abandoned = self.abandoned.max(ONSET_REQUESTS);
         self.score = SCORE_MAX;
         self.last_abandoned_at = now;

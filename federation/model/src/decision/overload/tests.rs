@@ -3,12 +3,15 @@
 
 mod instance;
 
+use std::iter::repeat_n;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
 use instance::{Load, Results, Scenario};
 
-use super::{Admission, Arrival, ClientKey, Criticality, Ending, Limiter};
+use super::adaptive::AdaptiveLimit;
+use super::detector::{Collapse, Conclusion};
+use super::{ActiveLimit, Admission, AdmissionTicket, Arrival, ClientKey, Criticality, Ending, Limiter};
 
 const ALWAYS: Range<f64> = 0.0..f64::MAX;
 const FAULT_AT: f64 = 30.0;
@@ -268,6 +271,55 @@ fn gateways_limit_a_failover_that_they_see_in_part() {
     assert!(good >= 80.0, "{good:.1}");
 }
 
+/// Whether a limit begins after usual answers, then slow ones with these latencies, and then callers that give up. The
+/// calls are too rare to form a crowd.
+fn limits_after(criticality: Criticality, slow_latencies: &[f64], give_ups: usize) -> bool {
+    const INTERVAL_SECS: f64 = 0.6;
+    let usual = [(Criticality::Regular, Ending::Answered, 0.2); 20];
+    let slow = slow_latencies.iter().map(|secs| (criticality, Ending::Answered, *secs));
+    let abandoned = repeat_n((criticality, Ending::Abandoned, 2.0), give_ups);
+
+    let mut limiter = Limiter::default();
+    let mut open: Vec<(f64, AdmissionTicket, Ending)> = Vec::new();
+    for (number, (criticality, ending, secs)) in usual.into_iter().chain(slow).chain(abandoned).enumerate() {
+        let now = INTERVAL_SECS * number as f64;
+        for (ended_at, ticket, ending) in open.extract_if(.., |(ended_at, ..)| *ended_at <= now) {
+            limiter.finish(&ticket, ending, ended_at);
+        }
+        if let Admission::Admitted(ticket) = limiter.arrive(Arrival { criticality, ..Arrival::default() }, now) {
+            open.push((now + secs, ticket, ending));
+            open.sort_by(|one, other| one.0.total_cmp(&other.0));
+        }
+    }
+
+    for (ended_at, ticket, ending) in open {
+        limiter.finish(&ticket, ending, ended_at);
+    }
+    limiter.requests_max().is_some()
+}
+
+#[test]
+fn slow_answers_show_a_queue_only_if_they_come_in_order() {
+    let in_order = [0.4, 0.6, 0.8, 1.0, 1.2, 1.4, 1.6, 1.8, 1.9];
+    let overtaking = [1.9, 1.0, 1.9, 1.0, 1.9, 1.0, 1.9, 1.0, 1.9];
+    for (criticality, latencies, give_ups, expected) in [
+        (Criticality::Failover, &in_order[..], 1, false),
+        (Criticality::Failover, &in_order, 2, true),
+        (Criticality::Failover, &in_order[5..], 2, false),
+        (Criticality::Failover, &in_order[5..], 5, true),
+        (Criticality::Failover, &overtaking, 5, false),
+        (Criticality::Failover, &[1.8; 9], 2, false),
+        (Criticality::Regular, &in_order, 2, false),
+        (Criticality::Regular, &in_order, 5, true),
+        (Criticality::Regular, &in_order[5..], 5, false),
+        (Criticality::Regular, &overtaking, 5, false),
+        (Criticality::Regular, &[1.8; 9], 5, false),
+    ] {
+        let is_limited = limits_after(criticality, latencies, give_ups);
+        assert_eq!(is_limited, expected, "{criticality:?}, {latencies:?}, {give_ups}");
+    }
+}
+
 #[test]
 fn patient_client_may_cancel_some_calls() {
     let cancelled = Load { patience_secs: 1.0, ..load(1, 0.3) };
@@ -292,6 +344,44 @@ fn dependency_slows_for_patient_calls_of_an_impatient_client() {
 
     let good = mean_good(&scenario, 2);
     assert!(good >= 97.0, "{good:.1}");
+}
+
+/// Returns a limiter at rest whose default client has taken a late answer.
+fn with_patient_client() -> Limiter {
+    let mut limiter = Limiter::default();
+    limiter.clients.record_late_answer(ClientKey::default());
+    limiter
+}
+
+#[test]
+fn patient_client_passes_a_trial_unless_its_request_was_refused_elsewhere() {
+    let silence = Collapse {
+        patience_secs: 2.0,
+        answers_per_patience: 4.0,
+        kinds: u64::MAX,
+        usual_secs: 0.2,
+        backlog: None,
+        is_explained: false,
+    };
+    let mut limiter = with_patient_client();
+    limiter.limit = Some(ActiveLimit::Adaptive(Box::new(AdaptiveLimit::new(&silence, 0.0))));
+
+    for _ in 0..3 {
+        assert!(matches!(limiter.arrive(Arrival::default(), 0.0), Admission::Admitted(_)));
+    }
+    assert!(matches!(limiter.arrive(Arrival { was_refused: true, ..Arrival::default() }, 0.0), Admission::Queued(_)));
+}
+
+#[test]
+fn patient_client_is_remembered_while_a_relapse_is_likely() {
+    let mut limiter = with_patient_client();
+    limiter.detector.resume(Conclusion::Relieved, 0.0);
+
+    for (now, expected) in [(100.0, true), (130.0, false)] {
+        let Admission::Admitted(ticket) = limiter.arrive(Arrival::default(), now) else { panic!("no limit") };
+        limiter.finish(&ticket, Ending::Answered, now + 0.2);
+        assert_eq!(limiter.clients.takes_late_answers(ClientKey::default()), expected, "at {now} s");
+    }
 }
 
 fn fixed(requests_max: u32) -> Limiter {
