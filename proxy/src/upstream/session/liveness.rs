@@ -7,7 +7,7 @@
 //! | is on a path that had a request in the last 5 s | in turn with the path's other sessions |
 //! | carried a write in the last minute | if its path had no ping for 1 s, or it had none itself for 5 s |
 //! | is on a path where another one is stalled | at once |
-//! | has answered a ping late | every 250 ms, until its hedge delay no longer depends on that ping |
+//! | has answered a ping or the handshake late | every 250 ms, until its hedge delay no longer depends on that answer |
 //! | is none of these | before it gets a request that cannot be repeated |
 
 use std::ops::ControlFlow;
@@ -194,8 +194,9 @@ impl SessionLiveness {
     ) {
         let mut used_at = Instant::now();
         let counts = pinger.activity_counters();
-        // A ping that spans an outage raises the hedge delay to seconds. A quiet session would keep that sample until
-        // the next outage, and notice that one late.
+        // A ping or a handshake that spans an outage raises the hedge delay to seconds. A quiet session would keep that
+        // sample until the next outage, and notice that one late.
+        let mut handshake = measured.median();
         let mut samples_to_replace: usize = 0;
         loop {
             // Add one for the ping's own write.
@@ -221,10 +222,13 @@ impl SessionLiveness {
             self.record_answer(sent);
 
             measured.record(round_trip);
-            samples_to_replace = if round_trip > hedge_delay { SAMPLES } else { samples_to_replace.saturating_sub(1) };
             let path = self.state.lock().path.clone();
             path.record_pings(measured);
             self.state.lock().hedge_delay = path.hedge_delay(measured);
+
+            let handshake_max = path.hedge_delay(RoundTrip::from_sample(round_trip));
+            let was_late = handshake.take().is_some_and(|took| took > handshake_max) || round_trip > hedge_delay;
+            samples_to_replace = if was_late { SAMPLES } else { samples_to_replace.saturating_sub(1) };
 
             let due = async {
                 tokio::select! {

@@ -47,17 +47,27 @@ async fn unanswered_ping_stalls_session_quickly_and_fails_it_after_a_minute() {
     assert_eq!(events, [1_300, 1_990, 4_990, 62_990]);
 }
 
-/// Opens a session on `path`, to a peer that answers.
-async fn responsive_session(path: &Arc<PathLiveness>) -> Arc<SessionLiveness> {
-    session_that_freezes(path, Duration::MAX, Duration::ZERO).await
+/// The behavior of a session's peer.
+#[derive(Default)]
+struct PeerScript {
+    /// The handshake's sample.
+    handshake: RoundTrip,
+    /// When the peer stops answering, and for how long.
+    freezes_after: Duration,
+    frozen_for: Duration,
 }
 
-/// Opens a session on `path`, to a peer that answers for the time `answers_for`, and again after `frozen_for`.
-async fn session_that_freezes(
-    path: &Arc<PathLiveness>,
-    answers_for: Duration,
-    frozen_for: Duration,
-) -> Arc<SessionLiveness> {
+/// Opens a session on `path`, to a peer that answers.
+async fn responsive_session(path: &Arc<PathLiveness>) -> Arc<SessionLiveness> {
+    scripted_session(path, PeerScript::default()).await
+}
+
+/// Opens a session on `path`, to a peer that is frozen for a time.
+async fn session_that_freezes(path: &Arc<PathLiveness>, after: Duration, frozen_for: Duration) -> Arc<SessionLiveness> {
+    scripted_session(path, PeerScript { freezes_after: after, frozen_for, ..PeerScript::default() }).await
+}
+
+async fn scripted_session(path: &Arc<PathLiveness>, peer: PeerScript) -> Arc<SessionLiveness> {
     let (near, far) = duplex(1 << 16);
     let liveness = Arc::new(SessionLiveness::new(path.clone()));
     let (sender, mut connection) = Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
@@ -67,18 +77,13 @@ async fn session_that_freezes(
     tokio::spawn(async move {
         let _sender = sender;
         let mut server = h2::server::handshake(far).await.expect("open");
-        let _ = timeout(answers_for, server.accept()).await;
-        sleep(frozen_for).await;
+        let _ = timeout(peer.freezes_after, server.accept()).await;
+        sleep(peer.frozen_for).await;
         server.accept().await;
     });
     tokio::spawn(async move {
         watched
-            .monitor_peer(
-                pinger,
-                RoundTrip::default(),
-                watch::channel(FirstMessage::Settings).1,
-                &StreamCount::default(),
-            )
+            .monitor_peer(pinger, peer.handshake, watch::channel(FirstMessage::Settings).1, &StreamCount::default())
             .await
     });
     liveness
@@ -188,6 +193,19 @@ async fn idle_session_forgets_the_round_trip_of_an_outage_and_then_rests() {
     assert_eq!(observe(&sessions, 2).await.pings, 7);
     assert_eq!(hedge_delay(), 300);
     assert_eq!(observe(&sessions, 60).await.pings, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_session_forgets_a_handshake_that_spanned_an_outage() {
+    for (handshake_millis, pings, hedge_delay_millis) in [(4_000, 7, 300), (250, 0, 500)] {
+        let handshake = RoundTrip::from_sample(Duration::from_millis(handshake_millis));
+        let path = Arc::new(PathLiveness::new(true));
+        let sessions = [scripted_session(&path, PeerScript { handshake, ..PeerScript::default() }).await];
+        sleep(SETTLING_TIME).await;
+
+        assert_eq!(observe(&sessions, 10).await.pings, pings);
+        assert_eq!(sessions[0].state.lock().hedge_delay.as_millis(), hedge_delay_millis);
+    }
 }
 
 #[tokio::test(start_paused = true)]
