@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | trial | the target is clearly better | moving |
 //! | trial | it is not, or the suspect is healthy | resting, twice as long each time |
-//! | moving | the target has become worse than in its trial | the share is cut, and then grows slowly |
+//! | moving | the target has become worse than in its trial | the share is cut, and then grows slowly; after failures, at first only while they are gone |
 //! | moving | the suspect's calls are still bad | the share grows, up to all but a few calls |
 //! | moving | they are good, or no worse than the target's | the share shrinks; at 0, resting |
 //! | resting | the rest is over, or the suspect has become worse still | trial |
@@ -104,6 +104,8 @@ struct ShiftResults {
     target_latest: TallyWindow<6, 200>,
     /// The time since which the calls in `target_latest` have been late.
     target_late_since: Option<f64>,
+    /// Until this time, the share does not grow while the target may be shedding calls.
+    growth_held_until: f64,
 }
 
 impl Shift {

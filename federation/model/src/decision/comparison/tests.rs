@@ -25,13 +25,19 @@ impl Caller {
 
     /// Makes calls for `seconds`, and returns the percentage that each cluster received.
     fn run(&mut self, seconds: u32, outcomes: [CallOutcome; 3]) -> [u32; 3] {
+        self.run_with(seconds, |index, _| outcomes[index])
+    }
+
+    /// The same, with outcomes that follow from a cluster's index and the time.
+    fn run_with(&mut self, seconds: u32, mut outcome_of: impl FnMut(usize, f64) -> CallOutcome) -> [u32; 3] {
         let mut calls = [0; 3];
         for _ in 0..40 * seconds {
             self.now += 0.025;
             let group = self.comparison.redirect(None, 0.5, self.now).flatten();
             let index = self.groups.iter().position(|known| *known == group).expect("a group");
             calls[index] += 1;
-            self.comparison.record(&group, CallSample { kind: 0, began: self.now, outcome: outcomes[index] }, self.now);
+            let outcome = outcome_of(index, self.now);
+            self.comparison.record(&group, CallSample { kind: 0, began: self.now, outcome }, self.now);
         }
         calls.map(|calls| calls * 100 / (40 * seconds))
     }
@@ -52,6 +58,50 @@ fn calls_leave_a_group_that_fails_after_they_moved_there() {
     caller.run(60, [SLOW, GOOD, GOOD]);
     caller.run(10, [SLOW, CallOutcome::Failed, GOOD]);
     assert!(caller.run(60, [SLOW, CallOutcome::Failed, GOOD])[2] >= 95);
+}
+
+#[test]
+fn share_does_not_grow_while_its_target_sheds_calls() {
+    const SPARE_RATE: f64 = 20.0;
+    const BACKLOG_SECS_MAX: f64 = 0.1;
+    let mut busy_until: f64 = 0.0;
+    let mut shed_calls = 0;
+
+    let [_, moved, _] = Caller::new().run_with(30, |index, now| match index {
+        1 if busy_until > now + BACKLOG_SECS_MAX => {
+            shed_calls += 1;
+            CallOutcome::Failed
+        }
+        1 => {
+            busy_until = busy_until.max(now) + 1.0 / SPARE_RATE;
+            GOOD
+        }
+        _ => SLOW,
+    });
+    assert!(moved >= 45 && shed_calls <= 120, "{moved} % moved, {shed_calls} shed");
+}
+
+#[test]
+fn share_grows_after_a_queue_although_its_target_always_fails_a_few_calls() {
+    let mut caller = Caller::new();
+    caller.run(10, [SLOW, GOOD, SLOW]);
+
+    let queue_until = caller.now + 0.6;
+    caller.run_with(1, |index, now| if index == 1 && now > queue_until { GOOD } else { SLOW });
+
+    let mut target_calls = 0;
+    let mut outcome_of = |index, _| {
+        target_calls += u32::from(index == 1);
+        match index {
+            1 if target_calls % 25 == 0 => CallOutcome::Failed,
+            1 => GOOD,
+            _ => SLOW,
+        }
+    };
+    let [_, after_cut, _] = caller.run_with(5, &mut outcome_of);
+    caller.run_with(15, &mut outcome_of);
+    let [_, later, _] = caller.run_with(5, &mut outcome_of);
+    assert!(after_cut < 10 && later >= 3 * after_cut, "{after_cut} % moved, and later {later} %");
 }
 
 #[test]

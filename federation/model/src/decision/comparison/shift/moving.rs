@@ -3,8 +3,8 @@
 //! The kept share is the part of its calls that stays with the suspect: 1 minus the target's share.
 
 use super::{
-    BAD_CALLS_MIN, BETTER_COST_RATIO, KEPT_SHARE_IF_FAILING, KEPT_SHARE_IF_SLOW, Shift, TRIAL_SHARE_MIN,
-    Z_SCORE_LIKELY, Z_SCORE_PROVEN,
+    BAD_CALLS_MIN, BETTER_COST_RATIO, KEPT_SHARE_IF_FAILING, KEPT_SHARE_IF_SLOW, Shift, TRIAL_BACKOFF_SECS_MAX,
+    TRIAL_SHARE_MIN, Z_SCORE_LIKELY, Z_SCORE_PROVEN,
 };
 use crate::decision::comparison::tally::{TOLERATED_COST, Tally, TallyWindow};
 
@@ -35,6 +35,9 @@ const QUEUE_DRAIN_SECS: f64 = 8.0;
 const QUEUE_COST_MAX: f64 = 0.5;
 /// After an overloaded failover target's share is cut, the share's growth rate returns to normal over this period.
 const GROWTH_RECOVERY_SECS: f64 = 120.0;
+/// For this long after a cut for failures, the share grows only while they are gone. They may have nothing to do with
+/// the load, so the hold ends when the target counts as having room again.
+const GROWTH_HOLD_SECS: f64 = TRIAL_BACKOFF_SECS_MAX;
 /// The number of calls after which the target's advantage is checked again.
 const RECHECK_CALLS_MIN: f64 = 20.0;
 /// A trial was clean if the target had at least this many calls, and their total cost was below this. A lower z-score
@@ -151,6 +154,9 @@ impl Shift {
         let queue_cost = (self.results.target_latest.tally.mean_late_cost() - self.distance_cost).max(0.0);
         self.share = (self.share * (0.5 - queue_cost)).max(TRIAL_SHARE_MIN);
         self.cut_at = now;
+        if self.is_target_failing() {
+            self.results.growth_held_until = now + GROWTH_HOLD_SECS;
+        }
 
         self.results.target_since_cut = TallyWindow::default();
         self.results.target_latest = TallyWindow::default();
@@ -211,9 +217,22 @@ impl Shift {
     /// Returns the highest share after one step of growth: it doubles at most once a second, and more slowly after a
     /// cut.
     fn grown_share_max(&self, now: f64) -> f64 {
+        if now < self.results.growth_held_until && self.may_target_be_shedding() {
+            return self.share;
+        }
+
         let doublings_per_sec = ((now - self.cut_at) / GROWTH_RECOVERY_SECS).min(1.0);
         let doublings = STEP_SECS * doublings_per_sec;
         self.share * doublings.exp2()
+    }
+
+    /// Whether the target fails more calls than in its trial, perhaps by chance. A short trial can prove only a large
+    /// increase, and until then the target's own callers would lose calls too.
+    fn may_target_be_shedding(&self) -> bool {
+        let suspect = self.results.suspect_recent.tally;
+        let in_trial = self.results.target_in_trial.with_refusals_beyond(&suspect);
+        let since_cut = self.results.target_since_cut.tally.with_refusals_beyond(&suspect);
+        since_cut.failure_rate() > in_trial.failure_rate() + TOLERATED_COST
     }
 
     /// Records that the suspect's results call for moving more calls.
