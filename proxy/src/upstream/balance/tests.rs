@@ -80,8 +80,11 @@ pub(crate) fn view_of<const N: usize>(services: [Arc<Service>; N]) -> View {
     View { services, ..View::empty(site, Coverage::Complete) }
 }
 
+/// Returns a balancer that draws the same numbers in every run.
 pub(crate) fn balancer() -> Balancer {
-    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Topology::default(), None, Arc::default())
+    let metrics = Arc::new(Metrics::register(&mut Registry::default()));
+    let rng = Rng(AtomicU64::new(0));
+    Balancer { own_client: rng.next(), rng, ..Balancer::new(metrics, Topology::default(), None, Arc::default()) }
 }
 
 struct Fixture {
