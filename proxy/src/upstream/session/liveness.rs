@@ -7,7 +7,7 @@
 //! | is on a path that had a request in the last 5 s | in turn with the path's other sessions |
 //! | carried a write in the last minute | if its path had no ping for 1 s, or it had none itself for 5 s |
 //! | is on a path where another one is stalled | at once |
-//! | has answered a ping or the handshake late | every 250 ms, until its hedge delay no longer depends on that answer |
+//! | has answered a ping or the handshake late | seven more times, 250 ms apart, which replaces the slow sample |
 //! | is none of these | before it gets a request that cannot be repeated |
 
 use std::ops::ControlFlow;
