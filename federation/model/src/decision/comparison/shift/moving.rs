@@ -115,19 +115,27 @@ impl StepEvidence {
 impl Shift {
     /// Cuts the share if the target has degraded, and otherwise adjusts it once per [`STEP_SECS`].
     pub(super) fn advance_moving(&mut self, now: f64) {
-        if self.is_target_queueing() || self.is_target_failing() {
+        if self.is_target_failing() {
+            self.results.growth_held_until = now + GROWTH_HOLD_SECS;
+            self.cut_share(now);
+        } else if self.is_target_queueing() {
             self.cut_share(now);
         } else if now >= self.results.adjusted_at + STEP_SECS {
             self.adjust_share(now);
         }
     }
 
+    /// Counts the refusals in the `target`'s results as failures, as far as they exceed the suspect's.
+    fn with_excess_refusals(&self, target: Tally) -> Tally {
+        target.with_refusals_beyond(&self.results.suspect_recent.tally)
+    }
+
     /// Whether the failover target fails more calls than during its trial. It may still be better for the moved calls,
     /// but the extra load harms its own callers.
     fn is_target_failing(&self) -> bool {
         let suspect = self.results.suspect_recent.tally;
-        let in_trial = self.results.target_in_trial.with_refusals_beyond(&suspect);
-        let since_cut = self.results.target_since_cut.tally.with_refusals_beyond(&suspect);
+        let in_trial = self.with_excess_refusals(self.results.target_in_trial);
+        let since_cut = self.with_excess_refusals(self.results.target_since_cut.tally);
 
         // Recheck that the failover target is better, because the trial may have succeeded by chance. The threshold has
         // a lower bound, so that failback stays gradual when the suspect recovers.
@@ -154,9 +162,6 @@ impl Shift {
         let queue_cost = (self.results.target_latest.tally.mean_late_cost() - self.distance_cost).max(0.0);
         self.share = (self.share * (0.5 - queue_cost)).max(TRIAL_SHARE_MIN);
         self.cut_at = now;
-        if self.is_target_failing() {
-            self.results.growth_held_until = now + GROWTH_HOLD_SECS;
-        }
 
         self.results.target_since_cut = TallyWindow::default();
         self.results.target_latest = TallyWindow::default();
@@ -197,7 +202,7 @@ impl Shift {
 
         let suspect_latest = std::mem::take(&mut self.results.suspect_since_adjustment);
         let suspect_recent = self.results.suspect_recent.tally;
-        let target_recent = self.results.target_recent.tally.with_refusals_beyond(&suspect_recent);
+        let target_recent = self.with_excess_refusals(self.results.target_recent.tally);
         StepEvidence { elapsed_secs, suspect_latest, suspect_recent, target_recent }
     }
 
@@ -229,9 +234,8 @@ impl Shift {
     /// Whether the target fails more calls than in its trial, perhaps by chance. A short trial can prove only a large
     /// increase, and until then the target's own callers would lose calls too.
     fn may_target_be_shedding(&self) -> bool {
-        let suspect = self.results.suspect_recent.tally;
-        let in_trial = self.results.target_in_trial.with_refusals_beyond(&suspect);
-        let since_cut = self.results.target_since_cut.tally.with_refusals_beyond(&suspect);
+        let in_trial = self.with_excess_refusals(self.results.target_in_trial);
+        let since_cut = self.with_excess_refusals(self.results.target_since_cut.tally);
         since_cut.failure_rate() > in_trial.failure_rate() + TOLERATED_COST
     }
 
