@@ -105,6 +105,27 @@ fn share_grows_after_a_queue_although_its_target_always_fails_a_few_calls() {
 }
 
 #[test]
+fn share_grows_30_s_after_a_cut_although_its_target_goes_on_failing_a_few_calls() {
+    let mut caller = Caller::new();
+    caller.run(10, [SLOW, GOOD, SLOW]);
+
+    let failing_until = caller.now + 0.8;
+    let mut target_calls = 0;
+    let mut outcome_of = |index, now| {
+        target_calls += u32::from(index == 1);
+        match index {
+            1 if now < failing_until || target_calls % 25 == 0 => CallOutcome::Failed,
+            1 => GOOD,
+            _ => SLOW,
+        }
+    };
+    let [_, during_hold, _] = caller.run_with(30, &mut outcome_of);
+    caller.run_with(5, &mut outcome_of);
+    let [_, later, _] = caller.run_with(5, &mut outcome_of);
+    assert!(during_hold <= 50 && later >= 95, "{during_hold} % moved, and later {later} %");
+}
+
+#[test]
 fn calls_return_gradually_after_local_group_recovers() {
     let mut caller = Caller::new();
     caller.run(10, [SLOW, GOOD, GOOD]);

@@ -11,6 +11,7 @@ use instance::{Load, Results, Scenario};
 
 use super::adaptive::AdaptiveLimit;
 use super::detector::{Collapse, Conclusion};
+use super::incident::{Incident, QueueEvidence, Waste};
 use super::{ActiveLimit, Admission, AdmissionTicket, Arrival, ClientKey, Criticality, Ending, Limiter};
 
 const ALWAYS: Range<f64> = 0.0..f64::MAX;
@@ -271,22 +272,31 @@ fn gateways_limit_a_failover_that_they_see_in_part() {
     assert!(good >= 80.0, "{good:.1}");
 }
 
-/// Whether a limit begins after usual answers, then slow ones with these latencies, and then callers that give up. The
-/// calls are too rare to form a crowd.
-fn limits_after(criticality: Criticality, slow_latencies: &[f64], give_ups: usize) -> bool {
-    const INTERVAL_SECS: f64 = 0.6;
-    let usual = [(Criticality::Regular, Ending::Answered, 0.2); 20];
-    let slow = slow_latencies.iter().map(|secs| (criticality, Ending::Answered, *secs));
-    let abandoned = repeat_n((criticality, Ending::Abandoned, 2.0), give_ups);
+/// A call with its ending and its duration in seconds.
+type ScriptedCall = (Arrival, Ending, f64);
 
+const GROWING_LATENCIES: [f64; 9] = [0.4, 0.6, 0.8, 1.0, 1.2, 1.4, 1.6, 1.8, 1.9];
+
+/// Returns usual answers, then slow ones with these latencies, and then callers that give up.
+fn slowdown(criticality: Criticality, slow_latencies: &[f64], give_ups: usize) -> Vec<ScriptedCall> {
+    let arrival = Arrival { criticality, ..Arrival::default() };
+    let usual = repeat_n((Arrival::default(), Ending::Answered, 0.2), 20);
+    let slow = slow_latencies.iter().map(|secs| (arrival, Ending::Answered, *secs));
+    let abandoned = repeat_n((arrival, Ending::Abandoned, 2.0), give_ups);
+    usual.chain(slow).chain(abandoned).collect()
+}
+
+/// Whether a limit begins after these calls, which are too rare to form a crowd.
+fn limits_after(calls: Vec<ScriptedCall>) -> bool {
+    const INTERVAL_SECS: f64 = 0.6;
     let mut limiter = Limiter::default();
     let mut open: Vec<(f64, AdmissionTicket, Ending)> = Vec::new();
-    for (number, (criticality, ending, secs)) in usual.into_iter().chain(slow).chain(abandoned).enumerate() {
+    for (number, (arrival, ending, secs)) in calls.into_iter().enumerate() {
         let now = INTERVAL_SECS * number as f64;
         for (ended_at, ticket, ending) in open.extract_if(.., |(ended_at, ..)| *ended_at <= now) {
             limiter.finish(&ticket, ending, ended_at);
         }
-        if let Admission::Admitted(ticket) = limiter.arrive(Arrival { criticality, ..Arrival::default() }, now) {
+        if let Admission::Admitted(ticket) = limiter.arrive(arrival, now) {
             open.push((now + secs, ticket, ending));
             open.sort_by(|one, other| one.0.total_cmp(&other.0));
         }
@@ -300,7 +310,7 @@ fn limits_after(criticality: Criticality, slow_latencies: &[f64], give_ups: usiz
 
 #[test]
 fn slow_answers_show_a_queue_only_if_they_come_in_order() {
-    let in_order = [0.4, 0.6, 0.8, 1.0, 1.2, 1.4, 1.6, 1.8, 1.9];
+    let in_order = GROWING_LATENCIES;
     let overtaking = [1.9, 1.0, 1.9, 1.0, 1.9, 1.0, 1.9, 1.0, 1.9];
     for (criticality, latencies, give_ups, expected) in [
         (Criticality::Failover, &in_order[..], 1, false),
@@ -315,8 +325,36 @@ fn slow_answers_show_a_queue_only_if_they_come_in_order() {
         (Criticality::Regular, &overtaking, 5, false),
         (Criticality::Regular, &[1.8; 9], 5, false),
     ] {
-        let is_limited = limits_after(criticality, latencies, give_ups);
+        let is_limited = limits_after(slowdown(criticality, latencies, give_ups));
         assert_eq!(is_limited, expected, "{criticality:?}, {latencies:?}, {give_ups}");
+    }
+}
+
+#[test]
+fn quick_answer_hides_a_queue_unless_it_is_to_a_long_poll() {
+    let other_kind = Arrival { kind: 1, ..Arrival::default() };
+    for (earlier_ending, expected) in [(Ending::Abandoned, true), (Ending::Answered, false)] {
+        let mut calls = vec![(other_kind, earlier_ending, 0.5); 4];
+        calls.extend(slowdown(Criticality::Failover, &GROWING_LATENCIES, 2));
+        calls.insert(calls.len() - 6, (other_kind, Ending::Answered, 0.1));
+
+        assert_eq!(limits_after(calls), expected, "{earlier_ending:?}");
+    }
+}
+
+#[test]
+fn strong_evidence_counts_only_during_the_first_four_timeouts() {
+    let waste = Waste { kind: 0, waited_secs: 2.0, answered: 4.0, answerable: 4.0 };
+    let evidence = [[QueueEvidence::Strong; 2], [QueueEvidence::Absent; 2], [QueueEvidence::Absent; 2]];
+
+    let mut incident = Incident::new(true, 0.0);
+    for (pair, expected) in evidence.into_iter().zip([true, true, false]) {
+        // A timely answer ends the streak.
+        incident.record_answer(0, 0.2);
+        for evidence in pair {
+            incident.record_waste(&waste, evidence, 0.0);
+        }
+        assert_eq!([incident.is_explained_by_queue(1.0), incident.is_collapse(1.0)], [expected; 2], "{pair:?}");
     }
 }
 

@@ -161,4 +161,14 @@ mod tests {
             assert_eq!(is_unreachable_after(events), expected, "{case}");
         }
     }
+
+    #[test]
+    fn at_most_a_hedge_delay_of_an_attempts_wait_counts() {
+        let since = Instant::now();
+        for (waited_millis, counted_millis) in [(300, 300), (750, 750), (4_000, 750)] {
+            let now = since + Duration::from_millis(waited_millis);
+            let began_at = ClusterOutage::default().record_unanswered(since, now);
+            assert_eq!(began_at, Some(now - Duration::from_millis(counted_millis)), "after {waited_millis} ms");
+        }
+    }
 }
