@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | trial | the target is clearly better | moving |
 //! | trial | it is not, or the suspect is healthy | resting, twice as long each time |
-//! | moving | the target has become worse than in its trial | the share is cut, and then grows slowly; after failures, at first only while they are gone |
+//! | moving | the target has become worse than in its trial | the share is cut, and then grows slowly; for 30 s not while the target may be shedding |
 //! | moving | the suspect's calls are still bad | the share grows, up to all but a few calls |
 //! | moving | they are good, or no worse than the target's | the share shrinks; at 0, resting |
 //! | resting | the rest is over, or the suspect has become worse still | trial |

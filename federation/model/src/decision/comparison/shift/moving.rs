@@ -35,8 +35,8 @@ const QUEUE_DRAIN_SECS: f64 = 8.0;
 const QUEUE_COST_MAX: f64 = 0.5;
 /// After an overloaded failover target's share is cut, the share's growth rate returns to normal over this period.
 const GROWTH_RECOVERY_SECS: f64 = 120.0;
-/// For this long after a cut for failures, the share grows only while they are gone. They may have nothing to do with
-/// the load, so the hold ends when the target counts as having room again.
+/// For this long after a cut for bad calls, the share does not grow while the target may be shedding. Its failures may
+/// have nothing to do with the load, so the hold ends when [`Shift::has_room`] is true again.
 const GROWTH_HOLD_SECS: f64 = TRIAL_BACKOFF_SECS_MAX;
 /// The number of calls after which the target's advantage is checked again.
 const RECHECK_CALLS_MIN: f64 = 20.0;
@@ -130,8 +130,11 @@ impl Shift {
         target.with_refusals_beyond(&self.results.suspect_recent.tally)
     }
 
-    /// Whether the failover target fails more calls than during its trial. It may still be better for the moved calls,
-    /// but the extra load harms its own callers.
+    /// Whether the failover target has more failed or late calls than during its trial. It may still be better for the
+    /// moved calls, but the extra load harms its own callers.
+    ///
+    /// The trial against a slow suspect has few calls, so only a large increase can be proven. A cut without proof
+    /// would also hold calls back from a target that always fails some.
     fn is_target_failing(&self) -> bool {
         let suspect = self.results.suspect_recent.tally;
         let in_trial = self.with_excess_refusals(self.results.target_in_trial);
