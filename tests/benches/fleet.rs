@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use federation::{Cluster, host, port, resident};
 use futures_util::future::join_all;
 use isthmus_tests::bench::Quantity::{Bytes, Count, Time, Times};
-use isthmus_tests::bench::{Load, Report, Samples, run_on_network};
+use isthmus_tests::bench::{Load, Report, Samples, busiest_cluster, run_on_network};
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::wan::{Conditions, RoutedWan};
 use processor::{Used, memory};
@@ -244,16 +244,16 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
     let mut fleet = grow(Vec::new(), &wan, 3).await;
     let mut report = Report::default();
     let mut exports = Vec::new();
-    let [_, _, caller, lost, other] = &mut fleet[..] else { return Err(io::ErrorKind::NotFound.into()) };
+    let [_, _, caller, first, second] = &mut fleet[..] else { return Err(io::ErrorKind::NotFound.into()) };
     let (client, ..) = &tokio::join!(
         Client::run_with(caller, "client", 10, FROM_ROUTER),
-        Workload::exported(lost, "press", 20),
-        Workload::exported(other, "press", 20)
+        Workload::exported(first, "press", 20),
+        Workload::exported(second, "press", 20)
     );
-    answers_from(client.outbound(), "press", lost.name).await;
+    answers_from(client.outbound(), "press", first.name).await;
     for name in (0..200).map(|number| format!("new-{number}")) {
         let began = Instant::now();
-        lost.write("new.yaml", &manifests(&name, &[lost.host(20)], Mesh::None, Offer::Exported));
+        first.write("new.yaml", &manifests(&name, &[first.host(20)], Mesh::None, Offer::Exported));
         while call(client.outbound(), &name).await.is_err() && began.elapsed() < SETTLE_TIME {
             sleep(Duration::from_millis(1)).await;
         }
@@ -267,7 +267,11 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
         Time(Duration::from_millis(100)),
     );
     for (how, is_killed) in [("frozen", false), ("killed", true)] {
-        answers_from(client.outbound(), "press", lost.name).await;
+        let scout = Load::start(client.outbound(), &url("press"), 200);
+        sleep(SETTLE_TIME / 2).await;
+        let is_first_busiest = busiest_cluster(&scout.finish().await)? == first.name;
+        let lost = if is_first_busiest { &mut *first } else { &mut *second };
+
         let load = Load::start(client.outbound(), &url("press"), 200);
         sleep(SETTLE_TIME / 2).await;
         if is_killed {
@@ -289,6 +293,7 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
         );
         if !is_killed {
             lost.process().resume()?;
+            answers_from(client.outbound(), "press", lost.name).await;
         }
     }
     Ok(report)

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use isthmus_tests::bench::{ClusterPart, Demo, Load, Quantity, Report, Request, Samples, Signal, run, signal};
+use isthmus_tests::bench::{
+    ClusterPart, Demo, Load, Quantity, Report, Request, Samples, Signal, busiest_cluster, run, signal,
+};
 use tokio::time::sleep;
 
 /// The URL that is called.
@@ -63,21 +65,13 @@ async fn round(demo: &Demo, lose: impl Fn(&ClusterPart) -> io::Result<()>) -> io
     let proxy = demo.cluster("us-east").workload("productpage").outbound;
     let scout = Load::start(proxy, URL, RATE);
     sleep(BEFORE / 2).await;
-    let lost = most_frequent(&scout.finish().await)?;
+    let lost = busiest_cluster(&scout.finish().await)?;
     let load = Load::start(proxy, URL, RATE);
     sleep(BEFORE).await;
     let at = Instant::now();
     lose(demo.cluster(&lost))?;
     sleep(AFTER).await;
     Ok(Round { requests: load.finish().await, lost, at })
-}
-
-/// The cluster that answered most.
-fn most_frequent(requests: &[Request]) -> io::Result<String> {
-    let answered_by = |name: &str| requests.iter().filter(|r| r.outcome.as_deref() == Ok(name)).count();
-    let most = ["us-west", "eu-central"].into_iter().max_by_key(|name| answered_by(name));
-    let most = most.filter(|name| answered_by(name) > 0).map(str::to_owned);
-    most.ok_or_else(|| io::Error::other(format!("ratings is not answered: {:?}", requests.last())))
 }
 
 impl Round {

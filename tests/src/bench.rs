@@ -10,7 +10,7 @@ mod report;
 mod samples;
 
 pub use demo::{ClusterPart, Demo, Document, WorkloadPart, signal};
-pub use load::{Load, Request};
+pub use load::{Load, Request, busiest_cluster};
 pub use report::{Quantity, Report, run, run_on_network};
 pub use rustix::process::Signal;
 pub use samples::Samples;

@@ -2,6 +2,8 @@
 //! latency counts from that time. A closed loop would stop sending during a stall, and so under-report the very thing
 //! that is measured (coordinated omission).
 
+use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,21 @@ impl Request {
     pub fn ended(&self) -> Instant {
         self.due + self.took
     }
+}
+
+/// Returns the cluster that answered most of the `requests`. The balancer may send nearly all calls to one of two equal
+/// clusters, so the loss of the other would measure nothing.
+///
+/// # Errors
+/// When no request was answered.
+pub fn busiest_cluster(requests: &[Request]) -> io::Result<String> {
+    let mut answers = BTreeMap::<&str, usize>::new();
+    for cluster in requests.iter().filter_map(|request| request.outcome.as_deref().ok()) {
+        *answers.entry(cluster).or_default() += 1;
+    }
+
+    let busiest = answers.into_iter().max_by_key(|(_, count)| *count).map(|(cluster, _)| cluster.to_owned());
+    busiest.ok_or_else(|| io::Error::other(format!("no request was answered: {:?}", requests.last())))
 }
 
 /// GETs of one URL through one forward proxy, until [`finish`](Self::finish).
