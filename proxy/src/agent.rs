@@ -340,6 +340,7 @@ impl Agent {
         view.authorizations
             .values()
             .map(|policy| policy.says.form())
+            .chain((!view.guarded.is_empty()).then_some(isthmus_wire::view::DIRECT_POLICIES_FORM))
             .chain(is_confined.then_some(isthmus_wire::view::RESIDENCY_FORM))
             .max()
             .unwrap_or(0)

@@ -272,6 +272,11 @@ impl DataPlane {
         state.is_some_and(|state| state.gateway.is_none() || state.awaits_first_update())
     }
 
+    /// The address of a sidecar's workload.
+    pub(crate) fn workload_address(&self) -> Option<IpAddr> {
+        self.0.agent.as_ref().map(|agent| agent.workload_address)
+    }
+
     /// This process's identity, as a server and as a client.
     #[must_use]
     pub fn identity(&self) -> &LiveIdentity {

@@ -53,9 +53,10 @@ pub(crate) mod tunnel;
 
 use std::sync::Arc;
 
-use authorize::{AccessChanges, LocalEndpoints, OpenCall};
+pub(crate) use authorize::abort_of_passthrough;
+use authorize::{AccessChanges, ExtAuthzDecision, LocalEndpoints, OpenCall};
 use context::{Connection, ConnectionScope, Error, Exchange, RequestRecord, is_grpc};
-use ext_authz::{ExtAuthzDecision, finish_authorization};
+use ext_authz::{CALL_AUTHORIZERS, finish_authorization};
 use filter::OriginalUrl;
 use forward::ForwardTarget;
 use http::{Request, Response};
@@ -141,6 +142,7 @@ async fn run_stages(
         let until =
             CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.wait_for_departure() };
         let until = until.or_abort(call.take_if(|_| record.is_upgraded).map(OpenCall::into_abort));
+        let until = until.or_abort(authorize::abort_of_upgrade(&mut response));
         response = upgrade.respond_and_tunnel(response, &connection.life, until, held);
     }
     if let Some(call) = call {
@@ -175,7 +177,7 @@ async fn serve_outbound(
     exchange.write_caller_headers(connection);
     let port = called.port.port;
     let Some(routes) = called.service.routes.for_port(port) else {
-        return Box::pin(forward::to_service(connection, called, exchange, None, record)).await;
+        return Box::pin(forward::to_service(connection, called, exchange, None, CALL_AUTHORIZERS, record)).await;
     };
     let head = MatchedHead::new(&exchange.request, [port; 2], routes.has_path_match())?;
     let matched = {

@@ -1,5 +1,7 @@
 //! Open connections and streams end when the rules have forbidden them for 30 s, and for no other reason.
 
+mod direct;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

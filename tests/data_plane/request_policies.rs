@@ -1,5 +1,7 @@
 //! Policies that apply only to requests: tokens and external authorization.
 
+mod direct;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -179,7 +181,9 @@ async fn a_valid_token_is_admitted_and_an_invalid_one_refused() {
 async fn the_ingress_checks_tokens_for_the_gateways_that_a_policy_names() {
     let federation = Federation::found(&["us-east"]);
     let instance = endpoint("shop/legacy", app("app").await, echo().await, None);
-    let east = federation.outbound("us-east", reviews(vec![instance], vec![])).await;
+    // Without an export, no policy applies at the instance.
+    let service = Service { exported_here: false, federated: false, ..reviews(vec![instance], vec![]) };
+    let east = federation.outbound("us-east", service).await;
     let ingress = federation.ingress(&east);
     let issuer = Issuer::new();
     let ask = async |fields: &str| {

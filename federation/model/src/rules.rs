@@ -41,7 +41,7 @@ use crate::service::AppProtocol;
 /// The latest version ("form") of the format of routing and authorization rules. A sidecar reports the version that it
 /// supports, and gets only rules that this version can express. Otherwise it would ignore unknown conditions, and admit
 /// more than a policy allows.
-pub const FORM: u32 = 8;
+pub const FORM: u32 = 9;
 
 /// Route kinds in order of precedence: the Gateway API's, then Istio's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -10,6 +10,7 @@
 
 mod build;
 mod builder;
+mod direct;
 mod extent;
 mod history;
 mod ingress;
@@ -47,6 +48,7 @@ use crate::value::time::UnixMillis;
 
 pub use build::ViewSources;
 pub use builder::Builder;
+pub use direct::{DirectPolicies, DirectPolicyIndex, GuardedInstances};
 pub use extent::{ClusterIps, DerivedService, Extent, NamedCluster};
 pub use history::ReadinessHistory;
 pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, IngressPortName, IngressPorts};
@@ -164,6 +166,8 @@ pub struct View {
     pub forwarders: Arc<TrustedForwarders>,
     /// The rules for the JWTs that local workloads accept. A sidecar has those that select its workload.
     pub authentications: OrdMap<NamespacedName, RequestAuthentication>,
+    /// The instances without a sidecar whose policies the caller's proxy applies, by service. Set only on sidecars.
+    pub guarded: OrdMap<ServiceName, Arc<[GuardedInstances]>>,
     /// The local cluster's telemetry settings. Set only on gateways, which send each data plane its effective settings.
     pub telemetry: OrdMap<NamespacedName, Telemetry>,
     /// The plug-ins of the local cluster's workloads. A sidecar has those of its workload.
@@ -218,6 +222,7 @@ impl View {
             authorizations: OrdMap::new(),
             forwarders: Arc::default(),
             authentications: OrdMap::new(),
+            guarded: OrdMap::new(),
             telemetry: OrdMap::new(),
             plugins: OrdMap::new(),
             draining: None,
@@ -306,14 +311,16 @@ impl View {
             .filter(move |(cluster, instance)| **cluster == self.site.cluster || !is_taken(instance.address))
     }
 
-    /// The service and port served at `address` by an instance that has a sidecar or is in another cluster. Scans all
-    /// instances: sidecars call this once per connection, and know few services.
+    /// The service and port served at `address` by an instance that has a sidecar, has policies or is in another
+    /// cluster. Scans all instances: sidecars call this once per connection, and know few services.
     #[must_use]
     pub fn instance_at(&self, address: SocketAddr) -> Option<(&Arc<Service>, &ServicePort)> {
+        let guarded = self.guarded_service_at(address);
         let own = self.services.values().find_map(|service| {
-            let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == address.ip());
-            let ports = &there.find(|endpoint| endpoint.is_in_mesh())?.ports;
-            let (number, _) = ports.iter().find(|(_, port)| **port == address.port())?;
+            let is_guarded = guarded.is_some_and(|guarded| guarded.name == service.name);
+            let there = service.endpoints.iter().filter(|endpoint| endpoint.address == address.ip());
+            let mut ports = there.filter(|endpoint| is_guarded || endpoint.is_in_mesh()).flat_map(|one| &one.ports);
+            let (number, _) = ports.find(|(_, port)| **port == address.port())?;
             Some((service, service.port(*number)?))
         });
         own.or_else(|| {

@@ -31,7 +31,7 @@ use crate::observe::pairs::CalledDestination;
 use crate::pipeline::classify::{Detected, Detector, is_tls};
 use crate::pipeline::context::{Connection, ConnectionScope, DownstreamPeer, Error, Listener};
 use crate::pipeline::external::ExternalCall;
-use crate::pipeline::{resolve, route, tunnel};
+use crate::pipeline::{abort_of_passthrough, resolve, route, tunnel};
 use crate::upstream::passthrough::FlowTuple;
 
 /// The timeout for the rest of a ClientHello. It also delays other clients whose first bytes look like one.
@@ -61,6 +61,7 @@ impl Listener {
         accepted: AcceptedConnection,
     ) {
         let AcceptedConnection { stream, peer, life, permit } = accepted;
+        let abort = abort_of_passthrough(&plane, original);
         let view = plane.view();
         let flow = FlowTuple::new(peer, original);
         let is_restricted = self.is_restricted(&view);
@@ -79,7 +80,7 @@ impl Listener {
         // A long connection must not keep this view in memory.
         drop(view);
         if may_pass {
-            self.passthrough.forward(plane.observer(), flow, called(at_address), stream).await;
+            self.passthrough.forward(plane.observer(), flow, called(at_address), stream, abort).await;
             return drop(permit);
         }
         let scope = ConnectionScope::Redirected(original);
@@ -106,7 +107,7 @@ impl Listener {
         let may_be_listed =
             protocol == DownstreamProtocol::Http2 && (rules == Some(true) || has_http(&plane.view(), original.port()));
         if !(is_restricted || has_rules || is_counted || may_be_listed) {
-            return self.passthrough.forward(plane.observer(), flow, called(call.ok()), stream).await;
+            return self.passthrough.forward(plane.observer(), flow, called(call.ok()), stream, abort).await;
         }
         let is_opaque =
             call.as_ref().is_ok_and(|call| call.original.is_some() && (is_for_proxy || !call.port.protocol.is_http()));

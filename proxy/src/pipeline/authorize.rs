@@ -1,9 +1,12 @@
 //! Authorizes a call to the application, and finds the application's address. The landing side checks each request
 //! against the current view: first whether the caller may use the service at all, then the access policies of the
-//! destination workload. At the [`ingress`], the policies of the Gateways apply. An [`OpenCall`] is authorized again
+//! destination workload. At the [`ingress`], the policies of the Gateways apply. A [`DirectCall`] has no landing side,
+//! so the caller's side authorizes it. An [`OpenCall`] is authorized again
 //! when the rules change.
 
 mod application_port;
+mod direct;
+mod direct_watch;
 pub(super) mod ingress;
 mod istio;
 mod judged_request;
@@ -16,7 +19,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use http::{Request, StatusCode};
+pub(super) use direct::{DirectCall, PermittedCall};
+pub(crate) use direct_watch::abort_of_passthrough;
+pub(super) use direct_watch::{DirectWatch, abort_of_upgrade};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response, StatusCode};
 use isthmus_model::decision::affinity::group_score;
 use isthmus_model::decision::membership;
 use isthmus_model::decision::membership::{may_call, may_call_at};
@@ -29,16 +36,16 @@ use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::{PolicyTarget, Service, View};
-pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
 pub(super) use open_call::{AccessChanges, OpenCall};
 use smallvec::SmallVec;
 pub(super) use tokens::check_tokens;
 
+use super::changes::with_path_and_query;
 use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, PeerSession, Workload};
-use crate::http::RequestBody;
 use crate::http::fields::DeliveryStatus;
 use crate::http::head::{HTTP_PORT, host_and_port};
+use crate::http::{Body, RequestBody};
 use crate::upstream::application::PoolSettings;
 use crate::upstream::istio::IstioServer;
 
@@ -60,6 +67,14 @@ pub(super) struct LocalEndpoints {
     pub(super) service: Option<Arc<Service>>,
     /// The policies' remaining requirements: the normalized path, external checks and auditing.
     pub(super) permitted: Permitted,
+}
+
+/// The combined result of a request's external checks.
+pub(super) enum ExtAuthzDecision {
+    /// The request may pass. Its response gets these headers.
+    Admitted(HeaderMap),
+    /// The request is refused with this response.
+    Refused(Box<Response<Body>>),
 }
 
 impl From<membership::MembershipDenial> for Error {
@@ -318,6 +333,18 @@ impl AuthzCall<'_> {
         }
         Ok((addresses, permitted))
     }
+}
+
+/// Gives a request the path that the policies have `permitted`, and keeps its query.
+pub(super) fn normalize_path(permitted: Permitted, request: &mut Request<RequestBody>) -> Result<(), Error> {
+    let Some(path) = permitted.into_path() else { return Ok(()) };
+    let path = match request.uri().query() {
+        Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
+        None => PathAndQuery::try_from(path),
+    };
+    let path = path.map_err(Error::bad_request)?;
+    *request.uri_mut() = with_path_and_query(path, request.uri().clone()).map_err(Error::bad_request)?;
+    Ok(())
 }
 
 /// Refuses opaque bytes if an external authorization check applies, since those decide only about requests.

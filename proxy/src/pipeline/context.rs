@@ -15,7 +15,9 @@ mod workload;
 pub(crate) use connection::{Connection, ConnectionScope, original_client_ip};
 pub(crate) use destination::{LastDestination, ServiceDestination};
 pub(crate) use error::{Error, FAULT_INJECTED, NO_CAPACITY};
-pub(crate) use exchange::{DRY_RUN_HOST, Exchange, IsDryRun, dry_run_authority, is_dry_run, is_grpc};
+pub(crate) use exchange::{
+    DRY_RUN_HOST, EXTERNAL_CHECK_STATUS, Exchange, IsDryRun, dry_run_authority, is_dry_run, is_grpc,
+};
 pub(crate) use extensions::{Extensions, PluginStream, PluginStreamState, has_plugins_for, is_sent_by_workload};
 pub(crate) use ingress_port::IngressHandshake;
 pub use ingress_port::{ChainCertificates, GatewayPorts, IngressSecurity};

@@ -25,7 +25,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
-use super::context::{ConnectionScope, DRY_RUN_HOST, Error, IsDryRun, OutboundPolicy, RequestPeer, ServiceDestination};
+use super::context::{
+    ConnectionScope, DRY_RUN_HOST, EXTERNAL_CHECK_STATUS, Error, IsDryRun, OutboundPolicy, RequestPeer,
+    ServiceDestination,
+};
 use super::forward::OwnRequest;
 use super::resolve::{destination_from_lookup, destination_of_host};
 use super::route::{CalledPort, MatchedHead, RouteMatch};
@@ -48,8 +51,6 @@ const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(5);
 const DENIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The status for a call that depends on external authorization. A dry run does not ask that service.
-const EXTERNAL_CHECK_STATUS: StatusCode = StatusCode::ACCEPTED;
 
 /// The most clusters that one dry run tries for a backend.
 const CLUSTERS_MAX: usize = 8;

@@ -8,6 +8,7 @@ use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 
 use super::context::{Connection, Error, Exchange, RequestRecord};
+use super::ext_authz::CALL_AUTHORIZERS;
 use super::external::ExternalCall;
 use super::filter::OriginalUrl;
 use super::forward::ForwardTarget;
@@ -63,7 +64,7 @@ pub(super) async fn serve_egress(
     // A request for one endpoint's address, such as a scrape of its metrics, is balanced only if a rule says so.
     let chosen = call.for_chosen_endpoint().filter(|_| call.port.traffic.is_none());
     let destination = chosen.as_ref().unwrap_or(call).as_service(plane, None).await?;
-    forward::to_service(connection, &destination, exchange, None, record).await
+    forward::to_service(connection, &destination, exchange, None, CALL_AUTHORIZERS, record).await
 }
 
 /// Answers a CONNECT for an external host, by its routes for connections and with its TLS.

@@ -24,9 +24,10 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tower::BoxError;
 
-use super::changes::{HeaderMutations, MutationKind, with_path_and_query, writable_name};
+use super::authorize::{ExtAuthzDecision, normalize_path};
+use super::changes::{HeaderMutations, MutationKind, writable_name};
 use super::context::{Connection, DownstreamPeer as PeerKind, Error, Exchange};
-use super::forward::OwnRequest;
+use super::forward::{CallAuthorizers, OwnRequest};
 use super::route::CalledPort;
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
@@ -38,13 +39,9 @@ const ANSWER_LEN_MAX: usize = 64 * 1024;
 /// Envoy's header for whether the service gets only the beginning of a body.
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
 
-/// The combined result of a request's checks.
-pub(super) enum ExtAuthzDecision {
-    /// The request may pass. Its response gets these headers.
-    Admitted(HeaderMap),
-    /// The request is refused with this response.
-    Refused(Box<Response<Body>>),
-}
+/// [`call_authorizers`], for the policies of an instance that only `forward` picks.
+pub(super) const CALL_AUTHORIZERS: CallAuthorizers =
+    |connection, authorizers, exchange| Box::pin(call_authorizers(connection, authorizers, exchange));
 
 /// Calls the authorizers in order, until one refuses the request. Applies their header changes to the request.
 pub(super) async fn call_authorizers(
@@ -339,23 +336,11 @@ pub(super) async fn finish_authorization(
     let checks = permitted.checks().to_vec();
     connection.plane.metrics().count_dry_run(&permitted);
     exchange.audited = permitted.audit_match().cloned();
-    if let Some(path) = permitted.into_path() {
-        *exchange.request.uri_mut() = with_path(&path, exchange.request.uri())?;
-    }
+    normalize_path(permitted, &mut exchange.request)?;
     match checks.as_slice() {
         [] => Ok(ExtAuthzDecision::Admitted(HeaderMap::new())),
         checks => Box::pin(call_authorizers(connection, checks, exchange)).await,
     }
-}
-
-/// Replaces the path of `target`, and keeps its query.
-fn with_path(path: &str, target: &Uri) -> Result<Uri, Error> {
-    let path = match target.query() {
-        Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
-        None => PathAndQuery::try_from(path),
-    };
-    let path = path.map_err(Error::bad_request)?;
-    with_path_and_query(path, target.clone()).map_err(Error::bad_request)
 }
 
 #[cfg(test)]

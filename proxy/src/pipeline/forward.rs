@@ -3,6 +3,7 @@
 
 mod admit;
 mod attempt;
+mod direct;
 mod mirror;
 mod outgoing;
 mod own_request;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use admit::ProtectedCall;
 use attempt::{Attempt, AttemptState};
 pub(super) use attempt::{AttemptError, check_delivery};
+pub(super) use direct::CallAuthorizers;
 use http::{Response, StatusCode};
 use http_body::Body as _;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
@@ -61,6 +63,7 @@ pub(super) async fn to_service(
     destination: &ServiceDestination,
     exchange: &mut Exchange,
     rule: Option<&RouteRule>,
+    call_authorizers: CallAuthorizers,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     opaque::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
@@ -75,6 +78,7 @@ pub(super) async fn to_service(
     let headers = exchange.mirror_headers.take();
     let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
     outgoing.client_address = client_address;
+    outgoing.authorizers = Some((connection, call_authorizers));
     outgoing.apply_rule(rule);
     // Dropped here, so that it takes no memory while the request is in flight.
     if received.is_end_stream() {

@@ -11,11 +11,11 @@ use isthmus_model::rules::http::{RouteAction, RouteRule, RouteTable};
 use isthmus_model::rules::plugin::PluginPhase;
 use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
 
-use super::authorize::{AccessChanges, OpenCall};
+use super::authorize::{AccessChanges, ExtAuthzDecision, OpenCall};
 use super::context::{
     Connection, Error, Exchange, IngressHandshake, IngressSecurity, Listener, RequestRecord, is_grpc,
 };
-use super::ext_authz::{ExtAuthzDecision, finish_authorization};
+use super::ext_authz::finish_authorization;
 use super::filter::OriginalUrl;
 use super::route::{CalledPort, MatchedHead, RequestClaims};
 use super::rule::{apply_rule, evaluate_match};

@@ -33,7 +33,12 @@ impl Underway {
     ) -> Response<Body> {
         let Self { exchange, record } = self;
         let response = match served {
-            Ok(response) => record.finish(exchange, None, response),
+            Ok(mut response) => {
+                if let Some(audited) = response.extensions_mut().remove() {
+                    exchange.audited = Some(audited);
+                }
+                record.finish(exchange, None, response)
+            }
             Err(error) => {
                 let response = error_response(connection, record, &error);
                 record.finish(exchange, Some(&error), response)

@@ -5,8 +5,9 @@ use http::{Request, Response, Uri};
 use isthmus_model::rules::http as rules;
 use isthmus_model::rules::http::RouteRule;
 
+use super::authorize::ExtAuthzDecision;
 use super::context::{Connection, Error, Exchange, RequestRecord};
-use super::ext_authz::ExtAuthzDecision;
+use super::ext_authz::CALL_AUTHORIZERS;
 use super::filter::{OriginalUrl, Variables};
 use super::resolve::RequestDestination;
 use super::route::{CalledPort, MatchedHead, RouteMatch};
@@ -95,7 +96,8 @@ pub(super) async fn apply_rule(
     }
     // A rule's timeout replaces the idle timeout until the response begins.
     let paused = rule.timeout.and_then(|_| IdleTimer::current()).map(|idle| idle.pause());
-    let mut response = Box::pin(forward::to_service(connection, &destination, exchange, Some(rule), record)).await?;
+    let forwarding = forward::to_service(connection, &destination, exchange, Some(rule), CALL_AUTHORIZERS, record);
+    let mut response = Box::pin(forwarding).await?;
     drop(paused);
     let variables =
         Variables { connection: Some(connection), request: &exchange.request, upstream: record.other.upstream };

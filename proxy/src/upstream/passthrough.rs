@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use isthmus_model::rules::traffic::TcpSettings;
 use parking_lot::Mutex;
 
@@ -59,32 +60,39 @@ pub(crate) struct Noted<'a> {
 
 impl Passthrough {
     /// Connects to the original destination of `flow`, which has the addresses of `client`, and copies until both sides
-    /// have ended. The connection is counted under `called`.
+    /// have ended or `abort` completes. The connection is counted under `called`.
     pub(crate) async fn forward(
         &self,
         observer: &Observer,
         flow: FlowTuple,
         called: CalledDestination,
         mut client: impl ByteStream,
+        abort: Option<BoxFuture<'static, ()>>,
     ) {
         let FlowTuple { source: peer, original } = flow;
         let pair = observer.outbound_pair(CallProtocol::Tcp, called, PairEnd::default());
         let telemetry = observer.telemetry().clone();
         let source = Some(peer.ip());
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: Some(original), port: original.port() };
-        if let Err(error) = self.copy(flow, &mut client, ends).await {
+        if let Err(error) = self.copy(flow, &mut client, ends, abort).await {
             tracing::debug!(%error, %original, %peer, "redirected connection ended");
         }
     }
 
-    async fn copy(&self, flow: FlowTuple, client: &mut dyn ByteStream, ends: ConnectionEnds) -> io::Result<()> {
+    async fn copy(
+        &self,
+        flow: FlowTuple,
+        client: &mut dyn ByteStream,
+        ends: ConnectionEnds,
+        abort: Option<BoxFuture<'static, ()>>,
+    ) -> io::Result<()> {
         let tcp = TcpSettings::default();
         let _client = self.register_client(flow)?;
         let connected = connect_with_keepalive(flow.original, tcp.keepalive, REDIRECTED_WITHIN).await;
         let mut upstream = connected.inspect_err(|_| reset_on_close(client.socket()))?;
         let _own = self.register_own(FlowTuple::new(upstream.local_addr()?, flow.original))?;
         let counted = ends.begin();
-        let until = CloseConditions { idle: tcp.idle_timeout, abort: None };
+        let until = CloseConditions { idle: tcp.idle_timeout, abort };
         copy(client, &mut upstream, until, Some(counted.bytes())).await
     }
 

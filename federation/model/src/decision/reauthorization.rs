@@ -7,16 +7,19 @@
 //! - an instance that leaves one of its services, and so loses the export and the `ALLOW` policies of that service;
 //! - an external authorizer, which is not asked again.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::membership::{MembershipDenial, may_call};
-use crate::name::ServiceName;
 use crate::name::spiffe::{SpiffeId, WorkloadName};
-use crate::rules::authorization::{AccessRequest, AppliedPolicy, AuthzAction, AuthzDenial, evaluate_policies};
+use crate::name::{NamespacedName, ServiceName};
+use crate::rules::authorization::{
+    AccessRequest, AppliedPolicy, AuthorizationPolicy, AuthzAction, AuthzDenial, evaluate_policies,
+};
 use crate::view::{PolicyTarget, RemoteCluster, Service, View};
 
 /// How long an open call may be forbidden before it ends. The policies of one change arrive one by one, and the first
@@ -82,17 +85,38 @@ impl<'a> EstablishedCall<'a> {
     }
 
     fn policy_denial(&self, view: &View) -> Option<AuthzDenial> {
-        let is_broken = |policy: &AppliedPolicy<'_>| view.authorizations[policy.name].is_broken;
         let applied = view.access_rules_for(self.target, self.access.port);
-        let enforced = applied.filter(|policy| policy.access_rules.action.logs_since().is_none());
-        let (broken, mut sound): (Vec<_>, Vec<_>) = enforced.partition(is_broken);
         let has_left_a_service = self.access.services.iter().any(|name| self.has_left(view, name));
-        if has_left_a_service || !broken.is_empty() {
-            // A lost or broken policy may be the one that is meant to allow the call, but none could override a `DENY`.
-            sound.retain(|policy| policy.access_rules.action == AuthzAction::Deny);
-        }
-        evaluate_policies(sound, &self.access).err()
+        certain_denial(applied, &view.authorizations, has_left_a_service, &self.access)
     }
+}
+
+/// Returns the reason for which `view` certainly forbids a direct call of `service` to its instance at `address`.
+#[must_use]
+pub fn direct_revocation(
+    view: &View,
+    service: &ServiceName,
+    address: SocketAddr,
+    access: &AccessRequest<'_>,
+) -> Option<Revocation> {
+    let policies = view.direct_policies_at(service, address).filter(|_| view.has_current_rules)?;
+    certain_denial(policies.access_rules(&view.site), &policies.authorizations, false, access).map(Revocation::Policy)
+}
+
+/// Evaluates the `applied` policies among `all` that are not in doubt.
+fn certain_denial<'a>(
+    applied: impl Iterator<Item = AppliedPolicy<'a>>,
+    all: &OrdMap<NamespacedName, AuthorizationPolicy>,
+    may_lack_policies: bool,
+    access: &AccessRequest<'_>,
+) -> Option<AuthzDenial> {
+    let enforced = applied.filter(|policy| policy.access_rules.action.logs_since().is_none());
+    let (broken, mut sound): (Vec<_>, Vec<_>) = enforced.partition(|policy| all[policy.name].is_broken);
+    if may_lack_policies || !broken.is_empty() {
+        // A lost or broken policy may be the one that is meant to allow the call, but none could override a `DENY`.
+        sound.retain(|policy| policy.access_rules.action == AuthzAction::Deny);
+    }
+    evaluate_policies(sound, access).err()
 }
 
 /// Whether `after` may forbid an open call that `before` does not. Changes of health and capacity, which are most, do
@@ -101,6 +125,7 @@ impl<'a> EstablishedCall<'a> {
 pub fn changes_access(before: &View, after: &View) -> bool {
     before.has_current_rules != after.has_current_rules
         || before.authorizations != after.authorizations
+        || before.guarded != after.guarded
         || before.forwarders != after.forwarders
         || before.clusters.diff(&after.clusters).any(|change| match change {
             DiffItem::Update { old: (_, old), new: (_, new) } => !has_same_rights(old, new),
@@ -125,6 +150,7 @@ fn has_same_access(old: &Service, new: &Service) -> bool {
     };
     old.exported_here == new.exported_here
         && old.export_to == new.export_to
+        && old.host_addresses == new.host_addresses
         && old.options.local.has_broken_export_to == new.options.local.has_broken_export_to
         && (Arc::ptr_eq(&old.endpoints, &new.endpoints) || has_same_instances())
 }

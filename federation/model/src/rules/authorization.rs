@@ -15,9 +15,8 @@
 //! Patterns are valid by construction ([`Pattern`]). Code that reads rules from an outside source checks their size
 //! with [`AccessRules::check_size`].
 //!
-//! Policies protect applications behind a sidecar, or behind a gateway that terminates TLS. Clients of the same cluster
-//! reach an instance without a sidecar directly, so no policy applies to them there. Istio does not protect workloads
-//! outside its mesh either.
+//! Policies protect applications behind a sidecar, or behind a gateway that terminates TLS. A proxy of the same cluster
+//! connects to an instance without a sidecar itself, and applies its [`DirectPolicies`](crate::view::DirectPolicies).
 
 mod caller;
 mod judge;

@@ -238,6 +238,7 @@ impl ViewSources {
             is_private: local.is_some_and(|local| !local.exported),
             endpoints,
             in_transition: self.history.in_transition(name),
+            host_addresses: local.map(|local| local.resolved.keys().copied().collect()).unwrap_or_default(),
             remotes,
             traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),
             routes: routes.routes_for(name, &ports, None),

@@ -100,7 +100,7 @@ impl View {
         endpoints.iter().flat_map(|endpoint| endpoint.ports.values().copied())
     }
 
-    fn selects_port(&self, selector: &Selector, target: PolicyTarget<'_>, port: u16) -> bool {
+    pub(super) fn selects_port(&self, selector: &Selector, target: PolicyTarget<'_>, port: u16) -> bool {
         self.selects(std::slice::from_ref(selector), target)
             && match selector.split_waypoint().1 {
                 Selector::TargetPorts(service) => self.target_ports(service, target).any(|own| own == port),

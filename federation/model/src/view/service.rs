@@ -96,6 +96,8 @@ pub struct Service {
     /// The sorted [keys](Endpoint::instance_key) of the instances that start or stop in routine work. Set only on
     /// gateways.
     pub in_transition: Vec<SocketAddr>,
+    /// The sorted addresses of the instances that are host names. Set only on gateways.
+    pub host_addresses: Vec<IpAddr>,
     /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
     /// Set if data residency has removed exports from `remotes` that this copy would otherwise reach.
@@ -151,6 +153,7 @@ impl Service {
             is_private: false,
             endpoints: Arc::from([]),
             in_transition: Vec::new(),
+            host_addresses: Vec::new(),
             remotes: Vec::new(),
             confinement: None,
             traffic: TrafficPolicy::shared_default(),

@@ -1,5 +1,6 @@
 //! Views built from a registry of three clusters, seen from `us-east`.
 
+mod direct;
 mod incremental;
 mod instances;
 mod open_calls;

@@ -10,7 +10,7 @@ use isthmus_model::view::{Coverage, RemoteBackend, Service, Site, View};
 
 use super::decode::{self, RemoteClusters};
 use super::{QUESTIONS_PER_STREAM_MAX, SERVICES_PER_VIEW_MAX};
-use super::{authentication, authorization, external, plugins};
+use super::{authentication, authorization, direct, external, plugins};
 use crate::control;
 use crate::error::WireError;
 use crate::field;
@@ -79,6 +79,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
             authentication::decode,
             &view.authentications,
         )?,
+        guarded: decode_or_keep(update.guarded.as_deref(), direct::decode, &view.guarded)?,
         outside: decode_or_keep(update.external_hosts.as_deref(), external::decode, &view.outside)?,
         egress: decode_or_keep(update.external_hosts.as_deref(), external::decode_egress, &view.egress)?,
         plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,

@@ -70,13 +70,17 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     let mut policies: Authorizations =
         applicable_policies(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
     policies.extend(export_to::legacy_deny_policies(full, asked));
-    if policies.len() > AUTHORIZATIONS_MAX {
-        // Send one deny-all policy instead: the sidecar would refuse the oversized message, and so miss later deny
-        // policies.
-        let deny_all = AuthorizationPolicy::deny_all(vec![Selector::All]);
-        policies = policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect();
+    within_limit(policies)
+}
+
+/// Replaces too many policies by one that denies all calls: the sidecar would refuse the oversized message, and so miss
+/// later deny policies.
+pub(super) fn within_limit(policies: Authorizations) -> Authorizations {
+    if policies.len() <= AUTHORIZATIONS_MAX {
+        return policies;
     }
-    policies
+    let deny_all = AuthorizationPolicy::deny_all(vec![Selector::All]);
+    policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect()
 }
 
 fn applicable_policies<'a>(

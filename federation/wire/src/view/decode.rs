@@ -189,6 +189,7 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         subsets: Arc::default(),
         // Only gateways use these.
         in_transition: Vec::new(),
+        host_addresses: Vec::new(),
         consumer_routes: Arc::default(),
         consumer_traffic: Arc::default(),
         aliased_instances: Arc::default(),

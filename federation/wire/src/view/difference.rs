@@ -10,9 +10,9 @@ use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::service::Endpoint;
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{Coverage, PolicyTarget, RemoteBackend, Service, Site, View};
+use isthmus_model::view::{Coverage, DirectPolicyIndex, PolicyTarget, RemoteBackend, Service, Site, View};
 
-use super::{Asked, authentication, authorization, encode, external, plugins, residency};
+use super::{Asked, authentication, authorization, direct, encode, external, plugins, residency};
 use crate::control;
 
 /// Returns the next view of a sidecar that has `from` and subscribes to `asked`, given the gateway's `full` view, and
@@ -53,6 +53,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     let own = asked.own_address.filter(|_| asked.rules_form >= external::FORM);
     let egress = own.and_then(|own| full.egress_for(PolicyTarget::Workload(asked.workload.as_ref(), own))).cloned();
     let is_restricted = asked.external_hosts || egress.as_ref().is_some_and(|egress| egress.registry_only);
+    let index = (asked.rules_form >= direct::FORM).then(|| DirectPolicyIndex::new(full));
     let mut absent_addresses = HashSet::new();
     for address in from_absent_addresses.into_iter().flatten().chain(&asked.addresses) {
         match full.vips.get(address).and_then(|name| full.services.get(name)) {
@@ -61,7 +62,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             // is not a service's address.
             None => {
                 absent_addresses.insert(*address);
-                let there = with_instance_at(*address, full, namespace, is_restricted);
+                let there = with_instance_at(*address, full, namespace, is_restricted, index.as_ref());
                 services.extend(there.map(|service| (service.name.clone(), service.clone())));
             }
         }
@@ -79,6 +80,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         }
     }
     adapt(&mut services, full, asked);
+    let guarded = index.map(|index| direct::for_sidecar(&index, &services, asked)).unwrap_or_default();
     let named = |service: &'_ Arc<Service>| -> Vec<_> {
         service.addresses().map(|address| (address, service.name.clone())).collect()
     };
@@ -102,6 +104,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         authorizations: if too_old { OrdMap::new() } else { authorization::for_sidecar(full, asked) },
         authentications: if too_old { OrdMap::new() } else { authentication::for_sidecar(full, asked) },
         plugins: if too_old { OrdMap::new() } else { plugins::for_sidecar(full, asked) },
+        guarded,
         forwarders: full.forwarders.clone(),
         outside: external_hosts(full, asked),
         egress,
@@ -125,6 +128,7 @@ fn with_instance_at<'a>(
     full: &'a View,
     namespace: Option<&'a Label>,
     is_restricted: bool,
+    index: Option<&'a DirectPolicyIndex<'a>>,
 ) -> impl Iterator<Item = &'a Arc<Service>> {
     let is_needed = move |service: &&Arc<Service>| {
         let has_sidecar = |one: &Endpoint| one.address == address && one.is_in_mesh();
@@ -132,7 +136,7 @@ fn with_instance_at<'a>(
         if service.endpoints.iter().any(has_sidecar) {
             service.has_instance_at(address, namespace)
         } else {
-            is_restricted
+            is_restricted || index.is_some_and(|index| index.guards(service, address, namespace))
         }
     };
     full.services_at(address).filter(is_needed).chain(full.elsewhere_at(address))
@@ -218,6 +222,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         authorizations,
         forwarders,
         authentications,
+        guarded,
         plugins,
         has_current_rules,
         // `roots_changed`, `changed` and `absent` compare these. The epoch is sent with the roots.
@@ -263,6 +268,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         agreement: (from.agreement != *agreement).then(|| Box::new(encode::replica_freshness(agreement))),
         authorizations: (from.authorizations != *authorizations).then(|| authorization::encode(authorizations)),
         authentications: (from.authentications != *authentications).then(|| authentication::encode(authentications)),
+        guarded: (from.guarded != *guarded).then(|| Box::new(direct::encode(guarded))),
         external_hosts: (from.outside != *outside || from.egress != *egress).then(|| Box::new(external::encode(to))),
         plugins: (from.plugins != *plugins).then(|| plugins::encode(plugins)),
         unimported: (from.unimported != *unimported)
@@ -311,6 +317,7 @@ fn same(service: &Service, other: &Service) -> bool {
         steering,
         subsets,
         // Only gateways use these.
+        host_addresses: _,
         consumer_routes: _,
         consumer_traffic: _,
         aliased_instances: _,

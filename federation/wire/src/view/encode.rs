@@ -101,6 +101,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         in_transition: _,
         subsets: _,
         // Only gateways use these.
+        host_addresses: _,
         consumer_routes: _,
         consumer_traffic: _,
         aliased_instances: _,

@@ -351,6 +351,11 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
     }
     for (name, service) in &view.services {
         prop_assert_eq!(full.services.get(name), Some(service));
+        for endpoint in service.endpoints.iter().filter(|endpoint| !endpoint.is_in_mesh()) {
+            for address in endpoint.ports.values().map(|port| SocketAddr::new(endpoint.address, *port)) {
+                prop_assert_eq!(view.direct_policies_at(name, address), full.direct_policies_at(name, address));
+            }
+        }
         for remote in &service.remotes {
             prop_assert!(Arc::ptr_eq(&remote.cluster, &view.clusters[&remote.cluster.name]));
         }

@@ -168,7 +168,7 @@ pub(in crate::pipeline) fn check_outbound_connect(
     Ok(())
 }
 
-fn not_forward_proxy_error() -> Error {
+pub(super) fn not_forward_proxy_error() -> Error {
     Error::denied(
         "a CONNECT would hide requests that have to be checked: if the Service is a forward proxy, annotate it with \
          isthmus.dev/forward-proxy: \"true\"",

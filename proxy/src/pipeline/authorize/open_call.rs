@@ -21,13 +21,15 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authorization::{AccessRequest, HttpRequest};
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::service::AppProtocol;
-use isthmus_model::view::PolicyTarget;
+use isthmus_model::view::{PolicyTarget, View};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::LocalEndpoints;
+use super::direct::DirectEnds;
 use super::judged_request::{JudgedRequest, RequestSnapshot};
+use crate::data_plane::DataPlane;
 use crate::http::{Body, RequestBody};
 use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget};
 
@@ -42,23 +44,45 @@ pub(in crate::pipeline) struct AccessChanges(watch::Receiver<()>);
 
 impl AccessChanges {
     pub(in crate::pipeline) fn subscribe(connection: &Connection) -> Self {
-        Self(connection.plane.watch_access())
+        Self::of_plane(&connection.plane)
+    }
+
+    pub(super) fn of_plane(plane: &DataPlane) -> Self {
+        Self(plane.watch_access())
+    }
+
+    /// Waits for the first change since the subscription began.
+    pub(super) async fn first(mut self) {
+        if self.0.changed().await.is_err() {
+            pending().await
+        }
     }
 }
 
 /// An authorized connection or request.
 pub(in crate::pipeline) struct OpenCall {
-    connection: Arc<Connection>,
+    side: CallSide,
     changes: AccessChanges,
-    target: OpenCallTarget,
     /// The request; `None` for opaque bytes.
     request: Option<RequestSnapshot>,
+    /// The reason, once the call has to end. Its upload and its response each notice that by themselves.
+    ended_by: OnceLock<Revocation>,
+}
+
+enum CallSide {
+    Served(ServedCall),
+    /// A call that this data plane makes to an instance without a sidecar.
+    Direct(DataPlane, Box<DirectEnds>),
+}
+
+/// A call for an application or for the ingress.
+struct ServedCall {
+    connection: Arc<Connection>,
+    target: OpenCallTarget,
     /// The original client's address, as claimed by the caller.
     client: Option<IpAddr>,
     /// See [`Exchange::ingress`].
     ingress: Option<HeaderValue>,
-    /// The reason, once the call has to end. Its upload and its response each notice that by themselves.
-    ended_by: OnceLock<Revocation>,
 }
 
 enum OpenCallTarget {
@@ -77,12 +101,14 @@ impl OpenCall {
         exchange: &Exchange,
     ) -> Self {
         let is_opaque = exchange.is_connect || endpoints.protocol == AppProtocol::Tcp;
-        Self {
-            request: (!is_opaque).then(|| RequestSnapshot::of(&JudgedRequest { exchange, scheme: Scheme::Http })),
+        let request = (!is_opaque).then(|| RequestSnapshot::of(&JudgedRequest { exchange, scheme: Scheme::Http }));
+        let served = ServedCall {
+            connection: connection.clone(),
+            target: OpenCallTarget::Application(Mutex::new(endpoints.addresses[0])),
             client: connection.forwarded_client(exchange),
             ingress: exchange.ingress.clone(),
-            ..Self::of_inbound_connection(connection, changes, endpoints.addresses[0])
-        }
+        };
+        Self::new(CallSide::Served(served), changes, request)
     }
 
     /// Records an opaque connection to the `application`.
@@ -92,15 +118,8 @@ impl OpenCall {
         application: SocketAddr,
     ) -> Self {
         let target = OpenCallTarget::Application(Mutex::new(application));
-        Self {
-            connection: connection.clone(),
-            changes,
-            target,
-            request: None,
-            client: None,
-            ingress: None,
-            ended_by: OnceLock::new(),
-        }
+        let served = ServedCall { connection: connection.clone(), target, client: None, ingress: None };
+        Self::new(CallSide::Served(served), changes, None)
     }
 
     /// Records an external request for a route of `gateways`, or an opaque connection if `exchange` is `None`.
@@ -111,20 +130,45 @@ impl OpenCall {
         exchange: Option<&Exchange>,
     ) -> Self {
         let scheme = connection.listener.scheme();
-        Self {
+        let request = exchange.map(|exchange| RequestSnapshot::of(&JudgedRequest { exchange, scheme }));
+        let served = ServedCall {
             connection: connection.clone(),
-            changes,
             target: OpenCallTarget::Ingress(gateways.into()),
-            request: exchange.map(|exchange| RequestSnapshot::of(&JudgedRequest { exchange, scheme })),
             client: exchange.and_then(|exchange| connection.forwarded_client(exchange)),
             ingress: None,
-            ended_by: OnceLock::new(),
+        };
+        Self::new(CallSide::Served(served), changes, request)
+    }
+
+    /// Records a call to an instance without a sidecar.
+    pub(super) fn of_direct_call(
+        plane: &DataPlane,
+        changes: AccessChanges,
+        ends: DirectEnds,
+        request: Option<RequestSnapshot>,
+    ) -> Self {
+        Self::new(CallSide::Direct(plane.clone(), Box::new(ends)), changes, request)
+    }
+
+    fn new(side: CallSide, changes: AccessChanges, request: Option<RequestSnapshot>) -> Self {
+        Self { side, changes, request, ended_by: OnceLock::new() }
+    }
+
+    fn plane(&self) -> &DataPlane {
+        match &self.side {
+            CallSide::Served(served) => &served.connection.plane,
+            CallSide::Direct(plane, _) => plane,
         }
+    }
+
+    /// Returns the error for the client, if the call has been ended.
+    pub(super) fn ending_error(&self) -> Option<Error> {
+        self.ended_by.get().map(Error::denied)
     }
 
     /// Records the instance that gets the call, because policies may differ between instances.
     pub(in crate::pipeline) fn set_application(&self, address: SocketAddr) {
-        if let OpenCallTarget::Application(application) = &self.target {
+        if let CallSide::Served(ServedCall { target: OpenCallTarget::Application(application), .. }) = &self.side {
             *application.lock() = address;
         }
     }
@@ -137,7 +181,7 @@ impl OpenCall {
         tokio::select! {
             biased;
             // A forbidden upload fails the request too, and looks like the client's fault.
-            response = response => response.map_err(|error| self.ended_by.get().map_or(error, Error::denied)),
+            response = response => response.map_err(|error| self.ending_error().unwrap_or(error)),
             revocation = self.forbidden() => Err(Error::denied(revocation)),
         }
     }
@@ -169,7 +213,7 @@ impl OpenCall {
         })
     }
 
-    async fn forbidden(&self) -> &Revocation {
+    pub(super) async fn forbidden(&self) -> &Revocation {
         let AccessChanges(mut changes) = self.changes.clone();
         while changes.changed().await.is_ok() {
             if let Some(revocation) = Box::pin(self.lasting_revocation()).await {
@@ -180,9 +224,13 @@ impl OpenCall {
     }
 
     fn report(&self, revocation: Revocation) -> Revocation {
-        self.connection.plane.metrics().forbidden_calls_ended.inc();
-        let caller = self.connection.caller().map(tracing::field::display);
-        let address = self.connection.peer.remote_address().map(tracing::field::display);
+        self.plane().metrics().forbidden_calls_ended.inc();
+        let (caller, address) = match &self.side {
+            CallSide::Served(ServedCall { connection, .. }) => (connection.caller(), connection.peer.remote_address()),
+            CallSide::Direct(_, ends) => (Some(ends.own()), ends.client()),
+        };
+        let caller = caller.map(tracing::field::display);
+        let address = address.map(tracing::field::display);
         tracing::info!(caller, address, reason = %revocation, "ended an open call that is no longer allowed");
         revocation
     }
@@ -193,7 +241,7 @@ impl OpenCall {
         loop {
             sleep(CHECK_INTERVAL).await;
             let revocation = self.revocation()?;
-            if self.connection.plane.is_detached() {
+            if self.plane().is_detached() {
                 // The policy that allows the call may be among the changes that the sidecar misses.
                 forbidden_since = None;
             } else if forbidden_since.get_or_insert_with(Instant::now).elapsed() >= FORBIDDEN_GRACE {
@@ -203,18 +251,28 @@ impl OpenCall {
     }
 
     fn revocation(&self) -> Option<Revocation> {
+        let view = self.plane().view();
+        let http = self.request.as_ref().map(|request| request as &dyn HttpRequest);
+        match &self.side {
+            CallSide::Served(served) => served.revocation(&view, http),
+            CallSide::Direct(_, ends) => ends.revocation(&view, http),
+        }
+    }
+}
+
+impl ServedCall {
+    fn revocation(&self, view: &View, http: Option<&dyn HttpRequest>) -> Option<Revocation> {
         let connection = &*self.connection;
-        let view = connection.plane.view();
         let own = connection.plane.identity().id();
         let own = own.as_ref().and_then(SpiffeId::as_workload);
         let ingress = self.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default());
         let access = AccessRequest {
-            caller: connection.identify_forwarder(&view, ForwardedClient { client: self.client, ingress }),
+            caller: connection.identify_forwarder(view, ForwardedClient { client: self.client, ingress }),
             destination: None,
             server_name: None,
             services: &[],
             port: connection.listener.port(),
-            http: self.request.as_ref().map(|request| request as &dyn HttpRequest),
+            http,
         };
         let call = match (&self.target, &connection.scope) {
             (OpenCallTarget::Ingress(gateways), ConnectionScope::Routes(handshake)) => {
@@ -240,10 +298,10 @@ impl OpenCall {
             }
             _ => return None,
         };
-        call.revocation(&view)
+        call.revocation(view)
     }
 }
 
-fn is_short(size: &SizeHint) -> bool {
+pub(super) fn is_short(size: &SizeHint) -> bool {
     size.exact().is_some_and(|length| length <= SHORT_BODY_MAX)
 }

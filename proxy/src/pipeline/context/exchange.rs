@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HOST};
-use http::{HeaderMap, HeaderValue, Request, Uri, uri};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, uri};
 use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::Audited;
 use isthmus_model::rules::http::Scheme;
@@ -149,6 +149,9 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// The host of a dry run between data planes.
 pub(crate) const DRY_RUN_HOST: &str = "probe.isthmus";
+
+/// The status for a dry run whose call depends on external authorization. A dry run does not ask that service.
+pub(crate) const EXTERNAL_CHECK_STATUS: StatusCode = StatusCode::ACCEPTED;
 
 /// The extension that marks a request as a dry run.
 #[derive(Clone, Copy)]

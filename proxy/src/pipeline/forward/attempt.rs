@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 
 use http::{Response, StatusCode, uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
-use isthmus_model::service::Endpoint;
 use isthmus_model::view::{Service, Site};
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::UpstreamRequest;
 use super::admit::ProtectedCall;
+use super::direct::DirectVerdict;
 use super::watch::PendingAttempt;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::strip_response;
@@ -20,7 +20,7 @@ use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair};
-use crate::pipeline::authorize::DirectCall;
+use crate::pipeline::authorize::{DirectCall, DirectWatch};
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
 use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
 use crate::upstream::balance::Pick;
@@ -103,9 +103,25 @@ impl Attempt<'_> {
             && endpoint.sidecar_port.is_none()
         {
             let address = *address;
-            let request = || self.outgoing.build_request();
             let Self { plane, destination, outgoing, .. } = self;
-            let istio = self.istio_pool(endpoint, &mut waiting.state.pair).map_err(AttemptError::Refused)?;
+            let ingress = outgoing.ingress.as_ref();
+            let client = outgoing.client_address;
+            let direct = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
+            let istio = self.istio_pool(&direct, &mut waiting.state.pair).map_err(AttemptError::Refused)?;
+            let watch = DirectWatch::begin(plane, &direct);
+            let mut authorized = None;
+            if let Some(policies) = direct.policies(plane) {
+                match Box::pin(outgoing.authorize_direct(plane, &direct, &watch, policies))
+                    .await
+                    .map_err(AttemptError::Refused)?
+                {
+                    DirectVerdict::Admitted(request) => authorized = Some(request),
+                    DirectVerdict::Answered(response) => return Ok(*response),
+                }
+            }
+            let head = authorized.as_ref().and_then(|authorized| authorized.head.as_ref());
+            let request =
+                || outgoing.build_request_with(head.unwrap_or(outgoing.head)).map(|body| watch.watch_upload(body));
             if is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.application_pool()).try_connect(address).await;
                 return connected
@@ -117,30 +133,35 @@ impl Attempt<'_> {
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.application_pool());
             let call = ProtectedCall::outbound(&destination.service, outgoing.client_address, waiting.state.pick.rank);
             let admitted = call.admit(plane, address, outgoing).await.map_err(AttemptFailure::busy)?;
-            let sent = applications
-                .send(
-                    address,
-                    *is_http2,
-                    outgoing.reuse_conditions(PoolSettings::from_policy(policy), false),
-                    body,
-                    &request,
-                )
-                .await;
+            let reuse = outgoing.reuse_conditions(PoolSettings::from_policy(policy), false);
+            let sent = tokio::select! {
+                biased;
+                sent = applications.send(address, *is_http2, reuse, body, &request) => sent,
+                error = watch.forbidden() => return Err(AttemptError::Refused(error)),
+            };
+            if let Some(error) = watch.ending_error() {
+                return Err(AttemptError::Refused(error));
+            }
             admitted.finish(&sent);
-            return sent.map_err(|error| error.into_attempt_error(*is_http2));
+            let mut response = sent.map_err(|error| error.into_attempt_error(*is_http2))?;
+            if let Some(authorized) = authorized {
+                authorized.finish_response(&mut response);
+            }
+            return Ok(watch.watch_response(response));
         }
         self.send_over_session(waiting).await
     }
 
-    /// Returns the connections to `endpoint` if it has a sidecar of Istio, and sets `pair` to its workload.
-    fn istio_pool(&self, endpoint: &Endpoint, pair: &mut Option<Arc<Pair>>) -> Result<Option<ApplicationPool>, Error> {
-        let Self { plane, destination, outgoing, .. } = self;
-        let ingress = outgoing.ingress.as_ref();
-        let client = outgoing.client_address;
-        let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
+    /// Returns the connections for `call` if its instance has a sidecar of Istio, and sets `pair` to its workload.
+    fn istio_pool(
+        &self,
+        call: &DirectCall<'_>,
+        pair: &mut Option<Arc<Pair>>,
+    ) -> Result<Option<ApplicationPool>, Error> {
+        let Self { plane, destination, .. } = self;
         let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
         *pair = self.protocol.map(|protocol| {
-            let instance = plane.observer().istio_instance_end(&endpoint.workload);
+            let instance = plane.observer().istio_instance_end(&call.endpoint.workload);
             plane.observer().outbound_pair(
                 protocol,
                 CalledDestination::Service(destination.service.name.clone()),

@@ -16,6 +16,7 @@ use isthmus_wire::observe::Cause;
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
+use super::CallAuthorizers;
 use super::mirror::IsMirror;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::{AbsoluteForm, Inspected};
@@ -65,6 +66,8 @@ pub(super) struct UpstreamRequest<'a> {
     pub(super) ingress: Option<HeaderValue>,
     /// See [`PeerFields::certificate`].
     pub(super) certificate: Option<&'a HeaderValue>,
+    /// The means to ask external authorizers about a client's request, if it goes to an instance without a sidecar.
+    pub(super) authorizers: Option<(&'a Connection, CallAuthorizers)>,
     /// Whether the present attempt has a connection, so that an upstream may have seen the request.
     pub(super) is_sent: AtomicBool,
     /// Its trace, if that is sampled.
@@ -112,6 +115,7 @@ impl<'a> UpstreamRequest<'a> {
             client_address: None,
             ingress: ingress.take(),
             certificate: connection.client_certificate(),
+            authorizers: None,
             is_sent: AtomicBool::new(false),
             trace: trace.as_deref(),
             span: AtomicU64::new(0),
@@ -239,8 +243,13 @@ impl<'a> UpstreamRequest<'a> {
 
     /// Builds the request for an application, and marks it as sent.
     pub(super) fn build_request(&self) -> Request<Body> {
+        self.build_request_with(self.head)
+    }
+
+    /// Like [`build_request`](Self::build_request), with another `head`.
+    pub(super) fn build_request_with(&self, head: &Request<RequestBody>) -> Request<Body> {
         self.is_sent.store(true, Ordering::Relaxed);
-        let mut request = with_body(self.head, self.body.lend().reporting(self.interims.clone()));
+        let mut request = with_body(head, self.body.lend().reporting(self.interims.clone()));
         if let (Some(trace), span @ 1..) = (self.trace, self.span.load(Ordering::Relaxed)) {
             trace.write(request.headers_mut(), span);
         }

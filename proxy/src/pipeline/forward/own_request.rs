@@ -70,6 +70,7 @@ impl OwnRequest {
             client_address: client.filter(|_| is_dry_run(&head)),
             ingress,
             certificate: None,
+            authorizers: None,
             is_sent: AtomicBool::new(false),
             trace: None,
             span: AtomicU64::new(0),

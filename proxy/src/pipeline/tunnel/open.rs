@@ -30,7 +30,7 @@ use crate::net::tcp::TcpStream;
 use crate::observe::flow::{ConnectionEnds, DENIED};
 use crate::observe::pairs::{CallProtocol, Pair, PairEnd};
 use crate::pipeline::affinity::connection_key;
-use crate::pipeline::authorize::{DirectCall, opaque};
+use crate::pipeline::authorize::{DirectCall, DirectWatch, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
 use crate::pipeline::forward::{AttemptError, check_delivery, no_response_error};
@@ -75,6 +75,14 @@ enum TunnelTransport {
     Secured(BoxedStream, Option<Lease>),
     /// A connection to an instance without a sidecar.
     Direct(TcpStream),
+}
+
+/// The result of an attempt.
+struct OpenedTransport {
+    transport: TunnelTransport,
+    pair: Arc<Pair>,
+    /// Completes when the policies that this data plane applies for the instance end the connection.
+    forbidden: Option<BoxFuture<'static, ()>>,
 }
 
 impl UpstreamTunnel {
@@ -221,7 +229,7 @@ pub(super) async fn open_with(
     };
     while let Some((mut pick, opened)) = attempts.next_result(&mut hedged, start).await {
         match opened {
-            Ok((transport, pair)) => {
+            Ok(OpenedTransport { transport, pair, forbidden }) => {
                 pick.record_opened(Instant::now());
                 let telemetry = plane.telemetry().clone();
                 let upstream = Some(pick.key().address());
@@ -230,7 +238,7 @@ pub(super) async fn open_with(
                 let is_promised =
                     |to: &SocketAddr| plane.view().declared_http_protocol(*to, Some(&name.namespace)).is_some();
                 let http_only_port = upstream.filter(|to| is_direct && is_promised(to)).map(|to| to.port());
-                let close_conditions = close_conditions(plane, destination, &pick);
+                let close_conditions = close_conditions(plane, destination, &pick).or_abort(forbidden);
                 let tunnel =
                     UpstreamTunnel { transport, ends, http_only_port, close_conditions, pick, _permit, _client_permit };
                 return Ok(tunnel);
@@ -277,7 +285,7 @@ async fn open_at(
     site: &Arc<Site>,
     pick: &mut Pick,
     stall_signal: &StallSignal,
-) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
+) -> Result<OpenedTransport, AttemptError> {
     let observer = plane.observer();
     let name = &destination.service.name;
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
@@ -308,7 +316,7 @@ async fn open_at(
     }
     let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
     let stream = Switched::of(response.extensions_mut()).into_stream().await.map_err(undelivered_failure)?;
-    Ok((TunnelTransport::Secured(stream, Some(lease)), pair))
+    Ok(OpenedTransport { transport: TunnelTransport::Secured(stream, Some(lease)), pair, forbidden: None })
 }
 
 /// Opens the stream at an instance without our sidecar.
@@ -317,10 +325,14 @@ async fn open_direct(
     call: DirectCall<'_>,
     address: SocketAddr,
     connect_timeout: Duration,
-) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
+) -> Result<OpenedTransport, AttemptError> {
     let observer = plane.observer();
     let DirectCall { destination, endpoint, .. } = &call;
     let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
+    let watch = DirectWatch::begin(plane, &call);
+    if let Some(policies) = call.policies(plane) {
+        call.authorize(plane, &policies).map_err(AttemptError::Refused)?;
+    }
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
     let stream = connect_with_keepalive(address, keepalive, connect_timeout).await.map_err(connect_failure)?;
     let (transport, instance) = match istio {
@@ -332,5 +344,5 @@ async fn open_direct(
     };
     let instance = if destination.external.is_some() { PairEnd::default() } else { instance };
     let pair = observer.outbound_pair(CallProtocol::Tcp, destination.called(), instance);
-    Ok((transport, pair))
+    Ok(OpenedTransport { transport, pair, forbidden: watch.into_abort() })
 }
