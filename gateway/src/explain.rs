@@ -6,6 +6,7 @@ mod direct;
 mod ingress;
 mod name;
 mod network_policy;
+mod policy;
 mod relay;
 mod route;
 
@@ -357,10 +358,18 @@ impl Facts<'_> {
         };
         let port = |service: &Service| service.port(self.asked.port?).map(|port| port.protocol);
         let is_tcp = self.called().and_then(port) == Some(AppProtocol::Tcp);
-        self.tried(Cause::Policy, denied, |dry_run_result| match dry_run_result.status {
-            DEPENDS => "allowed, if the service agrees that decides about such requests: it was not asked".to_owned(),
-            _ if is_tcp => "the connection is allowed".to_owned(),
-            _ => format!("{} {} is allowed", self.asked.method, self.asked.path),
+        self.tried(Cause::Policy, denied, |dry_run_result| {
+            let allowed = match dry_run_result.status {
+                DEPENDS => {
+                    "allowed, if the service agrees that decides about such requests: it was not asked".to_owned()
+                }
+                _ if is_tcp => "the connection is allowed".to_owned(),
+                _ => format!("{} {} is allowed", self.asked.method, self.asked.path),
+            };
+            match self.unapplied_policies(dry_run_result) {
+                Some(note) => format!("{allowed}; {note}"),
+                None => allowed,
+            }
         })
     }
 

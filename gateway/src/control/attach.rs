@@ -20,7 +20,7 @@ use isthmus_model::rules::FORM;
 use isthmus_model::rules::telemetry::TelemetrySettings;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{Coverage, PolicyTarget, Site, View};
+use isthmus_model::view::{Coverage, DirectPolicyIndex, PolicyTarget, Site, View};
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::net::unix;
 use isthmus_proxy::observe::unknown_keys::UnknownKeys;
@@ -271,6 +271,12 @@ impl SidecarSession {
         }
         self.sent = next;
         self.warn_of_missing_routes(current);
+        if self.asked.rules_form < isthmus_wire::view::DIRECT_POLICIES_FORM {
+            let index = DirectPolicyIndex::new(current);
+            let guarded =
+                self.sent.services.values().filter(|service| !index.guarded_instances(service, None).is_empty());
+            self.registration.record_unguarded(guarded.map(|service| service.name.clone()).collect());
+        }
         match update {
             // A sidecar subscribes to the services that its workload calls, so these count as called.
             Some(update) => {

@@ -133,6 +133,8 @@ struct SidecarEntry {
     plugins: Vec<PluginState>,
     redirection_lost: bool,
     ports_exhausted: bool,
+    /// The services that it calls, and whose policies it is too old to apply.
+    unguarded: Vec<ServiceName>,
     /// The channel for dry runs, once the sidecar has an `Observe` stream.
     dry_runs: Option<mpsc::Sender<PendingDryRun>>,
     detach: CancellationToken,
@@ -203,6 +205,7 @@ impl SidecarTracker {
             plugins: Vec::new(),
             redirection_lost: false,
             ports_exhausted: false,
+            unguarded: Vec::new(),
             dry_runs: None,
             detach: detach.clone(),
         };
@@ -242,6 +245,17 @@ impl SidecarTracker {
             .filter(has_it)
             .filter_map(|one| one.identity.as_workload().cloned())
             .collect()
+    }
+
+    /// Returns the workloads whose sidecars are too old to apply the policies of a service that they call, by service.
+    pub(crate) fn without_direct_policies(&self) -> BTreeMap<ServiceName, BTreeSet<WorkloadName>> {
+        let mut callers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for sidecar in self.table.lock().by_number.values() {
+            for service in &sidecar.unguarded {
+                callers.entry(service.clone()).or_default().extend(sidecar.identity.as_workload().cloned());
+            }
+        }
+        callers
     }
 
     /// Returns the addresses of the sidecars whose machines have lost their traffic redirection rules.
@@ -359,6 +373,11 @@ impl Registration {
             sidecar.sent = generation;
             sidecar.behind_since.get_or_insert_with(Instant::now);
         });
+    }
+
+    /// Records the services that the sidecar calls, and whose policies it is too old to apply.
+    pub(crate) fn record_unguarded(&self, services: Vec<ServiceName>) {
+        self.update(|sidecar| sidecar.unguarded = services);
     }
 
     /// Records that the sidecar acknowledged the view of this generation.

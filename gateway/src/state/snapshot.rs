@@ -14,6 +14,7 @@ mod issuance;
 mod machines;
 mod membership;
 mod paths;
+mod policies;
 mod ports;
 mod replicas;
 mod residency;
@@ -105,6 +106,8 @@ pub(crate) struct GatewaySnapshot {
     sidecars_without_ports: Vec<IpAddr>,
     /// The workloads whose sidecars are too old to support evacuations.
     without_evacuation_support: BTreeSet<WorkloadName>,
+    /// The workloads whose sidecars are too old to apply the policies of a service that they call, by service.
+    without_direct_policies: BTreeMap<ServiceName, BTreeSet<WorkloadName>>,
     replicas: ReplicasReader,
 }
 
@@ -140,6 +143,7 @@ impl AdminState {
             exhausted_ports: PortsExhausted::recent(),
             sidecars_without_ports: self.attached.with_exhausted_ports(),
             without_evacuation_support: self.attached.with_version("0.2.0"),
+            without_direct_policies: self.attached.without_direct_policies(),
             replicas: self.replicas.clone(),
         }
     }
@@ -190,6 +194,7 @@ impl GatewaySnapshot {
             is_fenced: self.is_fenced(),
             fenced: self.fenced_clusters(),
             missing_definitions: self.missing_definitions(),
+            applies_direct_policies: true,
         }
     }
 
@@ -274,6 +279,8 @@ impl GatewaySnapshot {
             .chain(self.missing_addresses())
             .chain(empty)
             .chain(uneven_denials.iter().map(denials::denial_problem))
+            .chain(policies::old_sidecar_warnings(&self.without_direct_policies))
+            .chain(policies::partial_allow_notices(&self.snapshot))
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {
             let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");
