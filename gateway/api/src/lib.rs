@@ -199,6 +199,10 @@ pub struct Status {
     /// The CustomResourceDefinitions that have disappeared, each as a sentence with its remedy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_definitions: Vec<String>,
+    /// Whether policies bind the own cluster's calls to instances without a sidecar. `isthmus check` names the callers
+    /// that an upgrade will bind.
+    #[serde(default)]
+    pub applies_direct_policies: bool,
 }
 
 /// Data planes whose plug-ins are restricted by seccomp alone.

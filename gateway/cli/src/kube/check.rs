@@ -12,6 +12,7 @@ mod preflight;
 mod problems;
 mod references;
 mod stranded;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -241,6 +242,7 @@ impl Installation {
             &problem::fetch_all(&self.gateway, Some(&self.context)).await?,
             &ask("problem list"),
         ));
+        findings.extend(self.check_direct_calls(&status).await?);
         let voting: BTreeSet<_> = status.registry.voters.iter().map(|voter| &voter.cluster).collect();
         if voting.len() < VOTERS_MIN {
             let what =
