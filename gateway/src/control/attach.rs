@@ -273,8 +273,7 @@ impl SidecarSession {
         self.warn_of_missing_routes(current);
         if self.asked.rules_form < isthmus_wire::view::DIRECT_POLICIES_FORM {
             let index = DirectPolicyIndex::new(current);
-            let guarded =
-                self.sent.services.values().filter(|service| !index.guarded_instances(service, None).is_empty());
+            let guarded = self.sent.services.values().filter(|service| index.restricts(service));
             self.registration.record_unguarded(guarded.map(|service| service.name.clone()).collect());
         }
         match update {

@@ -10,8 +10,7 @@ impl Facts<'_> {
     pub(super) fn unapplied_policies(&self, dry_run_result: &DryRunResult) -> Option<String> {
         let view = &self.now.snapshot;
         let service = self.backend().filter(|_| self.is_here(dry_run_result))?;
-        let is_guarded = || !DirectPolicyIndex::new(view).guarded_instances(service, None).is_empty();
-        if self.caller.first_hop == OutboundHop::Direct && is_guarded() {
+        if self.caller.first_hop == OutboundHop::Direct && DirectPolicyIndex::new(view).restricts(service) {
             return Some(
                 "the call passes no proxy, so the policies of instances without a sidecar do not apply".to_owned(),
             );

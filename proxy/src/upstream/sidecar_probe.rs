@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_model::name::ServiceName;
+use isthmus_model::rules::external::is_private;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 use parking_lot::Mutex;
@@ -101,12 +102,7 @@ impl Neighbours {
 
         let is_expected = record.is_some() || self.pod_cidrs.iter().any(|network| network.contains(&address));
         let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
-        let is_private = match address {
-            // Also the shared addresses of RFC 6598, which clouds use for pods.
-            IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
-            IpAddr::V6(address) => address.is_unique_local(),
-        };
-        if !(is_expected || is_near || is_private) {
+        if !(is_expected || is_near || is_private(address)) {
             return false;
         }
         match connect(inbound, if is_expected { CONNECT_WITHIN } else { UNKNOWN_HOST_TIMEOUT }).await {

@@ -84,7 +84,25 @@ async fn the_application_gets_the_request_that_was_authorized() {
     }
     let seen = get(east.address, "/a/../public?q", &format!("{valid}X-User: root\r\n")).await.to_lowercase();
     assert!(seen.contains("get /public?q http") && seen.contains("x-user: ann"), "{seen}");
-    assert!(!seen.contains("bearer") && !seen.contains("root"), "{seen}");
+    assert!(seen.contains("bearer") && !seen.contains("root"), "{seen}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_disguised_as_tcp_does_not_pass_jwt_rules() {
+    let federation = Federation::found(&["us-east"]);
+    let instance = endpoint(SERVICE, echo().await, echo().await, None);
+    let east = federation.outbound("us-east", unsaid(reviews(vec![instance], vec![]))).await;
+    let sent = "GET\t/\tHTTP/1.1\r\nX-User: root\r\n\r\n";
+    for (rules, expected) in [(vec![Issuer::new().1], ""), (Vec::new(), sent)] {
+        let selector = if rules.is_empty() { Selector::Ingress } else { Selector::All };
+        say(&east.view, &selector, vec![], rules);
+        let mut tunnel = connect_via_proxy(east.address, &format!("{HOST}:{HTTP}")).await.expect("a tunnel");
+        tunnel.write_all(sent.as_bytes()).await.expect("written");
+        let _ = tunnel.shutdown().await;
+        let mut echoed = String::new();
+        let _ = tunnel.read_to_string(&mut echoed).await;
+        assert_eq!(echoed, expected);
+    }
 }
 
 /// Has a service at `address` decide about the requests of `caller`. The policy selects that service too.
@@ -104,6 +122,14 @@ async fn an_external_authorizer_decides_and_reads_a_body_that_streams() {
     assert_eq!(status(&get(east.address, "/a?b", "X-Pass: yes\r\n").await), "200");
     assert_eq!(status(&get(east.address, "/a?b", "").await), "302");
     assert!(!can_connect(&east).await);
+    let own = format!("checker.auth.svc.cluster.local:{HTTP}");
+    let to_checker =
+        format!("GET http://{own}/check/a?b HTTP/1.1\r\nHost: {own}\r\nX-Pass: yes\r\nConnection: close\r\n\r\n");
+    assert_eq!(
+        status(&exchange(east.address, &to_checker).await),
+        "302",
+        "a client's request to the authorizer is checked"
+    );
 
     let protocol = CheckProtocol::Http(HttpCheck { to_admitted: header("x-body"), ..HttpCheck::default() });
     let body = Some(BodyCheck { max_len: 4, allow_partial: true, as_bytes: false });

@@ -234,6 +234,15 @@ pub fn is_metadata_service(address: IpAddr) -> bool {
     }
 }
 
+/// Whether `address` is in a private range. That includes the shared addresses of RFC 6598, which clouds use for pods.
+#[must_use]
+pub fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.is_private() || matches!(v4.octets(), [100, 64..128, ..]),
+        IpAddr::V6(v6) => v6.is_unique_local(),
+    }
+}
+
 /// Azure's and Alibaba's metadata addresses. Other clouds use 169.254.0.0/16.
 const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
 /// Google's and Oracle's metadata addresses. Amazon's services use fd00:ec2::/32.

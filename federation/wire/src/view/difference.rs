@@ -136,7 +136,7 @@ fn with_instance_at<'a>(
         if service.endpoints.iter().any(has_sidecar) {
             service.has_instance_at(address, namespace)
         } else {
-            is_restricted || index.is_some_and(|index| index.guards(service, address, namespace))
+            is_restricted || index.is_some_and(|index| index.guards_address(service, address, namespace))
         }
     };
     full.services_at(address).filter(is_needed).chain(full.elsewhere_at(address))

@@ -48,7 +48,7 @@ fn within_limits(group: GuardedInstances) -> GuardedInstances {
 pub(super) fn encode(guarded: &Guarded) -> control::GuardedServices {
     let instances = |group: &GuardedInstances| control::GuardedInstances {
         addresses: group.addresses.iter().map(ToString::to_string).collect(),
-        is_confirmed: group.is_confirmed,
+        by_address: group.by_address,
         authorizations: Some(authorization::encode(&group.policies.authorizations)),
         authentications: Some(authentication::encode(&group.policies.authentications)),
     };
@@ -80,9 +80,5 @@ fn decode_instances(record: &control::GuardedInstances) -> Result<GuardedInstanc
         authorizations: record.authorizations.as_ref().map(authorization::decode).transpose()?.unwrap_or_default(),
         authentications: record.authentications.as_ref().map(authentication::decode).transpose()?.unwrap_or_default(),
     };
-    Ok(GuardedInstances {
-        addresses: addresses.collect::<Result<_, _>>()?,
-        is_confirmed: record.is_confirmed,
-        policies,
-    })
+    Ok(GuardedInstances { addresses: addresses.collect::<Result<_, _>>()?, by_address: record.by_address, policies })
 }

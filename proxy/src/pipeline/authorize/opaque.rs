@@ -27,7 +27,9 @@ impl Connection {
     pub(in crate::pipeline) fn inspects_requests(&self, port: u16) -> bool {
         let has_rules = match &self.scope {
             ConnectionScope::Port(name, ..) => {
-                self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
+                let view = self.plane.view();
+                let service = view.services.get(name);
+                service.is_some_and(|one| one.routes.for_port(port).is_some() || view.has_direct_jwt_rules(one, port))
             }
             _ => has_jwt_rules(self, port),
         };

@@ -11,6 +11,7 @@ use isthmus_model::rules::http::authorizer::ExternalAuthorizer;
 use isthmus_model::view::DirectPolicies;
 
 use super::UpstreamRequest;
+use super::mirror::IsMirror;
 use crate::data_plane::DataPlane;
 use crate::http::body::Made;
 use crate::http::fields::PeerDenial;
@@ -66,8 +67,11 @@ impl UpstreamRequest<'_> {
         let Some(mut exchange) = exchange else { return Ok(DirectVerdict::Admitted(Box::default())) };
         watch.record_request(&exchange);
         let audited = permitted.audit_match().cloned();
-        // An authorizer is not asked about its own checks.
-        let checks = permitted.checks().iter().filter(|check| check.service != call.destination.service.name);
+        // An authorizer is not asked about the checks that this data plane sends it.
+        let is_check =
+            self.authorizers.is_none() && !is_dry_run(self.head) && self.head.extensions().get::<IsMirror>().is_none();
+        let checks =
+            permitted.checks().iter().filter(|check| !is_check || check.service != call.destination.service.name);
         let checks: Vec<_> = checks.cloned().collect();
         normalize_path(permitted, &mut exchange.request)?;
 

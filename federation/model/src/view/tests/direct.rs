@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
+use crate::rules::authorization::{AccessRules, AuthzAction};
 use crate::rules::selector::Selector;
 
 const INSTANCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 11, 21)), 8080);
@@ -51,4 +52,44 @@ fn a_namespace_that_only_claims_an_address_denies_no_call_of_another() {
     assert!(view.direct_policies_at(&service("team/claim"), INSTANCE).is_some());
     assert!(!is_guarded_by_address(&view, "team/claim", "shop"));
     assert!(is_guarded_by_address(&view, "team/claim", "team"));
+}
+
+#[test]
+fn the_allow_policies_of_two_namespaces_with_one_host_do_not_add_up() {
+    let mut world = World::new();
+    for (name, unconfirmed) in [("shop/db", false), ("team/db", true)] {
+        world.runs(name, false, &[bare(name, unconfirmed)]);
+        world.catalog.services[&service(name)]
+            .resolved
+            .insert(INSTANCE.ip(), "db.example.com".parse().expect("a host"));
+        let says = Arc::new(AccessRules { action: AuthzAction::Allow, rules: Vec::new() });
+        let policy = AuthorizationPolicy::new(vec![Selector::Namespace(service(name).namespace)], says);
+        world.catalog.authorizations.insert(name.to_owned().try_into().expect("a name"), policy);
+    }
+    let view = world.sources().build(1);
+
+    for called in ["shop/db", "team/db"] {
+        let policies = view.direct_policies_at(&service(called), INSTANCE).expect("policies");
+        assert_eq!(
+            policies.authorizations.keys().map(ToString::to_string).collect::<Vec<_>>(),
+            ["shop/db"],
+            "{called}"
+        );
+    }
+}
+
+#[test]
+fn a_public_address_of_a_host_name_is_guarded_only_by_its_service_name() {
+    let address = IpAddr::from([203, 0, 113, 7]);
+    let mut world = World::new();
+    world.runs("shop/vendor", false, &[Endpoint { address, ..bare("shop/vendor", false) }]);
+    world.catalog.services[&service("shop/vendor")]
+        .resolved
+        .insert(address, "api.example.com".parse().expect("a host"));
+    let view = view_with_deny(&world, "shop/vendor");
+
+    let vendor = &view.services[&service("shop/vendor")];
+    let index = DirectPolicyIndex::new(&view);
+    assert!(index.restricts(vendor));
+    assert!(!index.guards_address(vendor, address, Some(&vendor.name.namespace)));
 }
