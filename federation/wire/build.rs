@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".isthmus.observe.v1", "crate::observe")
         .extern_path(".isthmus.peer.v1", "crate::peer")
         .boxed(".isthmus.control.v1.Update.agreement")
+        .boxed(".isthmus.control.v1.Update.destination_limits")
         .boxed(".isthmus.control.v1.Update.external_hosts")
         .boxed(".isthmus.control.v1.Update.forwarders")
         .boxed(".isthmus.control.v1.Update.guarded")

@@ -186,6 +186,12 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
+    /// Whether no gateway sends changes.
+    pub(crate) fn is_detached(&self) -> bool {
+        let state = self.state.borrow().clone();
+        state.gateway.is_none() || state.awaits_first_update()
+    }
+
     /// Waits until traffic can be served. Never returns after the agent was shut down.
     pub async fn ready(&self) {
         let mut state = self.state.clone();

@@ -181,7 +181,10 @@ impl DataPlane {
         options: DataPlaneOptions,
     ) -> Self {
         let DataPlaneOptions { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
-        let sessions = session::SessionPool::new(view.clone(), identity.clone(), metrics.clone());
+        let sessions = match &agent {
+            Some(agent) => session::SessionPool::of_sidecar(agent, metrics.clone()),
+            None => session::SessionPool::new(view.clone(), identity.clone(), metrics.clone()),
+        };
         let comparisons = agent.as_ref().map(|agent| agent.comparisons.clone()).unwrap_or_default();
         let own_address = agent.as_ref().map(|agent| agent.workload_address);
         let balancer = Balancer::new(metrics.clone(), place, own_address, comparisons);
@@ -268,8 +271,7 @@ impl DataPlane {
 
     /// Whether this is a sidecar to which no gateway sends changes.
     pub(crate) fn is_detached(&self) -> bool {
-        let state = self.0.agent.as_ref().map(|agent| agent.state.borrow().clone());
-        state.is_some_and(|state| state.gateway.is_none() || state.awaits_first_update())
+        self.0.agent.as_ref().is_some_and(AgentHandle::is_detached)
     }
 
     /// The address of a sidecar's workload.

@@ -58,7 +58,7 @@ use authorize::{AccessChanges, ExtAuthzDecision, LocalEndpoints, OpenCall};
 use context::{Connection, ConnectionScope, Error, Exchange, RequestRecord, is_grpc};
 use ext_authz::{CALL_AUTHORIZERS, finish_authorization};
 use filter::OriginalUrl;
-use forward::ForwardTarget;
+use forward::{ForwardTarget, OutboundCall};
 use http::{Request, Response};
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::rules::plugin::PluginPhase;
@@ -143,6 +143,7 @@ async fn run_stages(
             CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.wait_for_departure() };
         let until = until.or_abort(call.take_if(|_| record.is_upgraded).map(OpenCall::into_abort));
         let until = until.or_abort(authorize::abort_of_upgrade(&mut response));
+        let until = until.or_abort(OutboundCall::abort_of_upgrade(&mut response));
         response = upgrade.respond_and_tunnel(response, &connection.life, until, held);
     }
     if let Some(call) = call {

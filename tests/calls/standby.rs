@@ -1,5 +1,7 @@
 //! Fixed faults of the active site of `orders`, each with the seconds in which its standby must and may get calls.
 
+mod failback;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;

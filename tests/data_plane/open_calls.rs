@@ -1,5 +1,6 @@
 //! Open connections and streams end when the rules have forbidden them for 30 s, and for no other reason.
 
+mod caller;
 mod direct;
 
 use std::net::SocketAddr;

@@ -22,7 +22,7 @@ pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
 pub use health_check::{CheckKey, HealthCheck, HealthProtocol};
 pub use hosts::{HOSTS_PER_SERVICE_MAX, InstanceHosts};
-pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, TunnelRules};
+pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, StandbyConnections, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
     EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Preference, ServiceSettings, Topology, TrafficClaim,

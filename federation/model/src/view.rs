@@ -10,6 +10,7 @@
 
 mod build;
 mod builder;
+mod destination_limits;
 mod direct;
 mod extent;
 mod history;
@@ -48,6 +49,7 @@ use crate::value::time::UnixMillis;
 
 pub use build::ViewSources;
 pub use builder::Builder;
+pub use destination_limits::{DestinationLimits, ResidencyBorder};
 pub use direct::{DirectPolicies, DirectPolicyIndex, GuardedInstances};
 pub use extent::{ClusterIps, DerivedService, Extent, NamedCluster};
 pub use history::ReadinessHistory;
@@ -115,6 +117,8 @@ pub struct View {
     pub control_ports: Arc<[SocketAddr]>,
     /// The other members.
     pub clusters: OrdMap<ClusterName, Arc<RemoteCluster>>,
+    /// The rules that forbid destinations, by which open calls end.
+    pub destination_limits: Arc<DestinationLimits>,
     /// Services by name.
     pub services: OrdMap<ServiceName, Arc<Service>>,
     /// The exported services that the local cluster does not import, because it lacks their namespace.
@@ -197,6 +201,7 @@ impl View {
             epoch: Epoch::default(),
             control_ports: Arc::from([]),
             clusters: OrdMap::new(),
+            destination_limits: Arc::default(),
             services: OrdMap::new(),
             unimported: OrdMap::new(),
             vips: OrdMap::new(),

@@ -18,6 +18,7 @@ pub fn encode(notice: SkipNotice) -> SkippedCluster {
     let (standby, reason) = notice.failover.unzip();
     let reason = match reason {
         None => Reason::Undecided,
+        Some(SkipReason::OpenCall) => Reason::OpenCall,
         Some(SkipReason::NoInstance) => Reason::NoInstance,
         Some(SkipReason::Failing) => Reason::Failing,
         Some(SkipReason::Unreachable) => Reason::Unreachable,
@@ -46,6 +47,7 @@ fn decode_one(record: &SkippedCluster) -> Result<SkipNotice, WireError> {
     let standby = cluster("skipped.standby", &record.standby)?;
     let reason = match record.reason() {
         Reason::Undecided => None,
+        Reason::OpenCall => Some(SkipReason::OpenCall),
         Reason::NoInstance => Some(SkipReason::NoInstance),
         Reason::Failing => Some(SkipReason::Failing),
         Reason::Unreachable => Some(SkipReason::Unreachable),

@@ -19,6 +19,7 @@ mod apply;
 mod authentication;
 mod authorization;
 mod decode;
+mod destination_limits;
 mod difference;
 mod direct;
 mod encode;

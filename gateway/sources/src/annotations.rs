@@ -76,6 +76,7 @@ const KEYS: &[AnnotationKey] = &[
     ("priority", Annotation, &["ServiceExport"], Parsed),
     ("export-to", Annotation, &["ServiceExport"], Parsed),
     ("standby-after", Annotation, &["ServiceExport"], Parsed),
+    ("keep-standby-connections", Annotation, &["ServiceExport"], Parsed),
     ("cluster-name", Annotation, &["ServiceExport"], Parsed),
     ("sidecar-port", Annotation, INSTANCE_KINDS, Parsed),
     ("service-account", Annotation, &["Service"], Parsed),
@@ -87,7 +88,7 @@ const KEYS: &[AnnotationKey] = &[
 const MANAGED_KEYS: [(&[&str], &[&str]); 4] = [
     (&["Pod"], &["sidecar", "redirected-by", "config"]),
     (&["Service"], &["import-name", "import-namespace", "alias-of", "alias-cluster", "alias-host", "serves", "hosts"]),
-    (&["ServiceImport"], &["brownout-failover"]),
+    (&["ServiceImport"], &["brownout-failover", "standby-after", "keep-standby-connections"]),
     (&["ConfigMap", "Secret", "Lease"], &["unproven", "join-request", "unreachable"]),
 ];
 

@@ -92,12 +92,14 @@ fn standby_failover(notice: &SkipNotice, own: &ClusterName) -> Option<(EventKey,
     let to = standby.as_ref().unwrap_or(own).as_str();
     let portion = if *reason == SkipReason::HangProbe { Portion::Single } else { Portion::Percent(100) };
     let cause = match reason {
+        SkipReason::OpenCall => "connections that failed over to the standby were still open".to_owned(),
         SkipReason::NoInstance => format!("{left} reported no healthy instance"),
         SkipReason::Failing => format!("the instances in {left} hang or fail every call"),
         SkipReason::Unreachable => format!("no path reached the instances in {left}"),
         SkipReason::Refusing => format!("the instances in {left} refused connections"),
         SkipReason::HangProbe => format!("clients gave up their calls to {left}"),
     };
+    let portion = if *reason == SkipReason::OpenCall { Portion::Some } else { portion };
     Some(failover_event(&notice.service, TrafficShift { portion, from: own, left, to, cause }))
 }
 

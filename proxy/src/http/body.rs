@@ -15,7 +15,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 pub use received::RequestBody;
 
-use super::body_guard::{BodyEnd, BodyGuard, ForbiddenSignal, PassiveGuard};
+use super::body_guard::{AbortSignal, BodyEnd, BodyGuard, PassiveGuard};
 use super::deadline::BodyDeadline;
 use super::fields::strip;
 use super::idle::{BodyIdleHandle, IdleTimer};
@@ -42,6 +42,12 @@ pub enum BodyError {
 pub(super) const FORBIDDEN_RESET: ::h2::Reason = ::h2::Reason::INADEQUATE_SECURITY;
 
 impl BodyError {
+    /// The error of a call that this proxy takes from its destination. It counts as a lost connection, so that a gRPC
+    /// client tries again.
+    fn withdrawn() -> Self {
+        Self::Broken("the call's destination must not get it any more".into())
+    }
+
     /// Whether the sender's connection failed. Otherwise the sender has reset one stream, or was too slow.
     pub(crate) fn is_connection_loss(&self) -> bool {
         matches!(self, Self::Broken(cause) if !cause.downcast_ref::<::h2::Error>().is_some_and(::h2::Error::is_reset))
@@ -132,7 +138,7 @@ pub struct Body {
     side: Option<Box<BodyIdleHandle>>,
     held: Option<Box<dyn BodyGuard>>,
     deadline: Option<Box<BodyDeadline>>,
-    forbidden: Option<Box<ForbiddenSignal>>,
+    abort: Option<Box<AbortSignal>>,
     flow: Option<Box<RequestFlow>>,
     interims: Option<Interims>,
 }
@@ -189,8 +195,16 @@ impl Body {
 
     /// Fails when `forbidden` completes.
     #[must_use]
-    pub(crate) fn until_forbidden(self, forbidden: BoxFuture<'static, ()>) -> Self {
-        Self { forbidden: Some(ForbiddenSignal::new(forbidden)), ..self }
+    pub(crate) fn until_forbidden(mut self, forbidden: BoxFuture<'static, ()>) -> Self {
+        AbortSignal::add(&mut self.abort, forbidden, || BodyError::Forbidden);
+        self
+    }
+
+    /// Fails as a lost connection does when `abort` completes.
+    #[must_use]
+    pub(crate) fn until_broken(mut self, abort: BoxFuture<'static, ()>) -> Self {
+        AbortSignal::add(&mut self.abort, abort, BodyError::withdrawn);
+        self
     }
 
     /// Records the response in `flow` when the body ends.
@@ -217,7 +231,7 @@ impl Body {
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
-        if self.forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
+        if self.abort.as_mut().is_some_and(|abort| abort.poll_error(cx).is_some()) {
             return;
         }
         match &mut self.content {
@@ -288,7 +302,7 @@ impl BodyContent {
 
 impl From<BodyContent> for Body {
     fn from(content: BodyContent) -> Self {
-        Self { content, side: None, held: None, deadline: None, forbidden: None, flow: None, interims: None }
+        Self { content, side: None, held: None, deadline: None, abort: None, flow: None, interims: None }
     }
 }
 
@@ -297,12 +311,12 @@ impl HttpBody for Body {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { content, side, held, deadline, forbidden, flow, .. } = self.get_mut();
+        let Self { content, side, held, deadline, abort, flow, .. } = self.get_mut();
         let is_late = deadline.as_mut().is_some_and(|deadline| !content.is_end_stream() && deadline.has_passed(cx));
         let mut frame = if is_late {
             Poll::Ready(Some(Err(BodyError::Idle)))
-        } else if forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
-            Poll::Ready(Some(Err(BodyError::Forbidden)))
+        } else if let Some(error) = abort.as_mut().and_then(|abort| abort.poll_error(cx)) {
+            Poll::Ready(Some(Err(error)))
         } else {
             content.poll_frame(cx)
         };
@@ -328,6 +342,7 @@ impl HttpBody for Body {
             // declared length cannot end early this way.
             if flow.is_grpc && error.is_connection_loss() && content.size_hint().exact().is_none() {
                 *content = BodyContent::Empty;
+                *abort = None;
                 frame = Some(Ok(Frame::trailers(grpc::connection_lost_trailers())));
             }
         }

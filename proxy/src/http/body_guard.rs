@@ -22,17 +22,28 @@ pub(crate) trait BodyGuard: Send + 'static {
     fn on_end(&mut self, _end: BodyEnd<'_>) {}
 }
 
-/// Signals that a body's call is no longer allowed. The mutex is never locked, and only makes the type `Sync`.
-pub(super) struct ForbiddenSignal(Mutex<MaybeDone<BoxFuture<'static, ()>>>);
+/// Signals that a body's call has to end.
+pub(super) struct AbortSignal {
+    /// Never locked: the mutex only makes the type `Sync`.
+    abort: Mutex<MaybeDone<BoxFuture<'static, ()>>>,
+    error: fn() -> BodyError,
+    /// The body's other signal. At an ingress, both its policies and its choice of a destination can end a call.
+    other: Option<Box<Self>>,
+}
 
-impl ForbiddenSignal {
-    pub(super) fn new(forbidden: BoxFuture<'static, ()>) -> Box<Self> {
-        Box::new(Self(Mutex::new(maybe_done(forbidden))))
+impl AbortSignal {
+    /// Adds to `signal` that the body fails with `error` when `abort` completes.
+    pub(super) fn add(signal: &mut Option<Box<Self>>, abort: BoxFuture<'static, ()>, error: fn() -> BodyError) {
+        *signal = Some(Box::new(Self { abort: Mutex::new(maybe_done(abort)), error, other: signal.take() }));
     }
 
-    /// Whether the body has to fail. A body that is not read must poll too, or the grace period would not begin.
-    pub(super) fn poll_is_set(&mut self, cx: &mut Context<'_>) -> bool {
-        Pin::new(self.0.get_mut()).poll(cx).is_ready()
+    /// Returns the error with which the body has to fail. A body that is not read must poll too, or the grace period
+    /// would not begin.
+    pub(super) fn poll_error(&mut self, cx: &mut Context<'_>) -> Option<BodyError> {
+        if Pin::new(self.abort.get_mut()).poll(cx).is_ready() {
+            return Some((self.error)());
+        }
+        self.other.as_mut()?.poll_error(cx)
     }
 }
 

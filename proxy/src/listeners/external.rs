@@ -143,14 +143,16 @@ impl Listener {
         let entry = call.entry.clone();
         let port = call.port.number;
         self.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
+        let mut routed_services = None;
         if let Some(rule) = entry.routes.find_connection_rule(port, is_tls.then_some(call.host.as_str())) {
             let backend = route::pick_backend(plane, rule)?;
             if backend.external.is_none() {
-                return tunnel::to_backend(connection, backend, port, stream).await;
+                return tunnel::to_backend(connection, rule, backend, port, stream).await;
             }
+            routed_services = route::routed_services(None, rule, backend);
             call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
         }
-        tunnel::forward_to_host(connection, &call, flow, is_tls, stream).await
+        tunnel::forward_to_host(connection, &call, routed_services, flow, is_tls, stream).await
     }
 
     /// Logs why a connection was closed, once for each reason.

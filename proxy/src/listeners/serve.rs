@@ -159,8 +159,15 @@ impl Listener {
         match found {
             Lookup::Service(service, port) => {
                 let extent = service.extent_of(original.ip());
-                let destination =
-                    ServiceDestination { service, port, extent, external: None, is_pinned: false }.for_extent(extent);
+                let destination = ServiceDestination {
+                    service,
+                    port,
+                    extent,
+                    external: None,
+                    is_pinned: false,
+                    routed_services: None,
+                }
+                .for_extent(extent);
                 self.for_service(plane, DownstreamPeer::OwnWorkload, destination, accepted).await;
             }
             Lookup::NotRequested(_) if is_in_mesh => {

@@ -77,14 +77,17 @@ async fn connect(
     let plane = &connection.plane;
     let entry = call.entry.clone();
     let port = call.port.number;
+    let mut routed_services = None;
     if let Some(rule) = entry.routes.find_connection_rule(port, Some(&call.host)) {
         let backend = route::pick_backend(plane, rule)?;
         if backend.external.is_none() {
             let destination =
-                route::backend_for_bytes(plane, backend, CalledPort { extent: Extent::Clusterset, port }).await?;
+                route::backend_for_bytes(plane, None, rule, backend, CalledPort { extent: Extent::Clusterset, port })
+                    .await?;
             return tunnel::connect_to_service(connection, destination, exchange).await;
         }
+        routed_services = route::routed_services(None, rule, backend);
         call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
     }
-    tunnel::connect_to_host(connection, &call, exchange, record).await
+    tunnel::connect_to_host(connection, &call, routed_services, exchange, record).await
 }

@@ -191,7 +191,14 @@ impl ExternalCall {
             ..Service::new(name.clone())
         };
         let service = plane.external_services().intern_service(&self.host, service);
-        Ok(ServiceDestination { service, port, extent: Extent::Clusterset, external: Some(external), is_pinned: false })
+        Ok(ServiceDestination {
+            service,
+            port,
+            extent: Extent::Clusterset,
+            external: Some(external),
+            is_pinned: false,
+            routed_services: None,
+        })
     }
 }
 

@@ -5,6 +5,7 @@ mod admit;
 mod attempt;
 mod direct;
 mod mirror;
+mod outbound_call;
 mod outgoing;
 mod own_request;
 mod watch;
@@ -26,6 +27,7 @@ use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, Site};
 use mirror::MirrorContext;
+pub(super) use outbound_call::{OutboundCall, TrackedClient, TurnTracker};
 use outgoing::UpstreamRequest;
 pub(crate) use own_request::OwnRequest;
 use watch::RespondingAttempt;
@@ -76,7 +78,8 @@ pub(super) async fn to_service(
     let client_address = original_client_ip(connection, exchange.request.headers());
     let speaks_http2 = exchange.prefers_http2;
     let headers = exchange.mirror_headers.take();
-    let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
+    let (mut outgoing, mut received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
+    outgoing.watched_upload = OutboundCall::watch_upload(plane, destination, &mut received);
     outgoing.client_address = client_address;
     outgoing.authorizers = Some((connection, call_authorizers));
     outgoing.apply_rule(rule);
@@ -95,7 +98,11 @@ pub(super) async fn to_service(
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
-    let mut response = send_with_retries(plane, client, destination, &outgoing, protocol, &mut record.other).await?;
+    let sent = send_with_retries(plane, client, destination, &outgoing, protocol, &mut record.other).await;
+    let upload = outgoing.watched_upload.as_ref();
+    let response = sent.map_err(|error| upload.and_then(|call| call.ending_error()).unwrap_or(error))?;
+    let mut response =
+        OutboundCall::watch_response(plane, destination, upload, record.other.cluster.as_ref(), response);
     if let Some(client) = kept {
         client.set_cookie(&mut response);
     }

@@ -156,7 +156,7 @@ pub(crate) fn destination_from_lookup(
     match found {
         Lookup::Service(service, port) => {
             let extent = service.instance.map(Extent::Instance).or(service.alias).unwrap_or(Extent::Clusterset);
-            Ok(ServiceDestination { service, port, extent, external: None, is_pinned: false })
+            Ok(ServiceDestination { service, port, extent, external: None, is_pinned: false, routed_services: None })
         }
         Lookup::NoSuchPort(service) => {
             let others = service.offered_ports().filter(|known| known.port != port);

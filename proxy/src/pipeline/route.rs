@@ -3,15 +3,16 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use http::{HeaderValue, Request, StatusCode};
 use isthmus_model::decision::plan::Lookup;
+use isthmus_model::name::ServiceName;
 use isthmus_model::rules;
 use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::external::Permission;
 use isthmus_model::rules::http::{
-    BackendHeaders, CALLED_PORT, CLAIMS, HostPattern, PathMatch, RouteBackend, RouteRule, Scheme,
+    BackendHeaders, CALLED_PORT, CLAIMS, HostPattern, PathMatch, RouteAction, RouteBackend, RouteRule, Scheme,
 };
 use isthmus_model::rules::path::RequestPath;
 use isthmus_model::rules::text::TextMatch;
@@ -204,7 +205,22 @@ pub(super) async fn resolve_rule<'a>(
         }
         _ => Box::pin(for_requests(plane, backend, called)).await?,
     };
-    Ok((destination, backend.headers.as_deref()))
+    let origin = if let Some(RequestDestination::Service(origin)) = origin { Some(&origin.service.name) } else { None };
+    let routed_services = routed_services(origin, rule, backend);
+    Ok((ServiceDestination { routed_services, ..destination }, backend.headers.as_deref()))
+}
+
+/// Lists the services besides `backend` whose rules for data residency confine a call that takes `rule`: the called
+/// `origin`, and the rule's other backends. `None` if there are none, as for most rules.
+pub(crate) fn routed_services(
+    origin: Option<&ServiceName>,
+    rule: &RouteRule,
+    backend: &RouteBackend,
+) -> Option<Arc<[ServiceName]>> {
+    let RouteAction::Forward(backends) = &rule.action else { return None };
+    let services = backends.iter().filter(|one| one.weight > 0 && one.external.is_none()).map(|one| &one.service);
+    let others = services.chain(origin).filter(|service| **service != backend.service);
+    others.clone().next().is_some().then(|| others.cloned().collect())
 }
 
 /// Picks one of a rule's backends by their weights.
@@ -253,21 +269,25 @@ pub(super) async fn of_connection(
     server_name: Option<&str>,
 ) -> Result<ServiceDestination, Error> {
     let rule = called.service.routes.find_connection_rule(called.port.port, server_name).ok_or_else(no_match)?;
-    connection_backend(plane, rule, CalledPort { extent: called.extent, port: called.port.port }).await
+    let port = CalledPort { extent: called.extent, port: called.port.port };
+    connection_backend(plane, Some(&called.service.name), rule, port).await
 }
 
-/// Chooses a rule's backend for a connection.
+/// Chooses a rule's backend for a connection. `origin` is the service that was called, if any.
 pub(super) async fn connection_backend(
     plane: &DataPlane,
+    origin: Option<&ServiceName>,
     rule: &RouteRule,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
-    backend_for_bytes(plane, pick_backend(plane, rule)?, called).await
+    backend_for_bytes(plane, origin, rule, pick_backend(plane, rule)?, called).await
 }
 
-/// Resolves a backend for a connection.
+/// Resolves a backend of `rule` for a connection.
 pub(super) async fn backend_for_bytes(
     plane: &DataPlane,
+    origin: Option<&ServiceName>,
+    rule: &RouteRule,
     backend: &RouteBackend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
@@ -282,7 +302,7 @@ pub(super) async fn backend_for_bytes(
         // Headers that identify the caller would pass unchecked.
         return Err(bad_backend_error(backend, "serves HTTP on that port, and refuses plain TCP"));
     }
-    Ok(destination)
+    Ok(ServiceDestination { routed_services: routed_services(origin, rule, backend), ..destination })
 }
 
 /// Resolves a backend for requests, and refuses one whose port is TCP.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 pub(super) use external::connect_to_host;
 pub(crate) use external::forward_to_host;
 use http::{Response, StatusCode, Version};
-use isthmus_model::rules::http::{RouteBackend, RouteTable, Scheme};
+use isthmus_model::rules::http::{RouteBackend, RouteRule, RouteTable, Scheme};
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
@@ -130,15 +130,16 @@ async fn serve_routed(
     log_end(&called, copied.await.unwrap_or_else(|error| Err(io::Error::other(error))));
 }
 
-/// Serves a connection for an external host's `port`, whose route leads to the service of `backend`.
+/// Serves a connection for an external host's `port`, whose `rule` leads to the service of `backend`.
 pub(crate) async fn to_backend(
     connection: &Connection,
+    rule: &RouteRule,
     backend: &RouteBackend,
     port: u16,
     stream: BoxedStream,
 ) -> Result<(), Error> {
     let called = CalledPort { extent: Extent::Clusterset, port };
-    let destination = route::backend_for_bytes(&connection.plane, backend, called).await?;
+    let destination = route::backend_for_bytes(&connection.plane, None, rule, backend, called).await?;
     log_end(&destination, open(connection, &destination).await?.copy(Bytes::new(), stream).await);
     Ok(())
 }
@@ -155,7 +156,7 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
         let call = Arc::new(OpenCall::at_ingress(&connection, AccessChanges::subscribe(&connection), gateways, None));
         authorize::ingress::authorize_connection(&connection, server_name, gateways)?;
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
-        let destination = route::connection_backend(plane, rule, called).await?;
+        let destination = route::connection_backend(plane, None, rule, called).await?;
         let ingress = Some(authorize::ingress::peer_header(&plane.view(), gateways));
         let fields = PeerFields { client: connection.peer.unauthenticated_address(), ingress, ..PeerFields::default() };
         drop(routes);

@@ -5,6 +5,7 @@
 //! until it answers again.
 
 mod acquire;
+mod export_ban;
 mod lease;
 mod liveness;
 mod open;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::reauthorization::{RoutedDestination, crossed_border};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
@@ -34,6 +36,7 @@ use tokio::time::{Instant, sleep};
 
 use super::dial::{self, Dial, DialError, FirstMessage};
 use super::stall::{PathTimes, PeerStall, StallSignal};
+use crate::agent::AgentHandle;
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
@@ -95,6 +98,8 @@ pub struct SessionPool(Arc<PoolState>);
 
 struct PoolState {
     view: watch::Receiver<Arc<View>>,
+    /// The agent, in a sidecar.
+    agent: Option<AgentHandle>,
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
     slots: Mutex<SessionSlots>,
@@ -134,8 +139,23 @@ impl SessionPool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
+        Self::with_agent(view, identity, metrics, None)
+    }
+
+    /// An empty pool for the destinations that `agent` learns from its gateway.
+    pub(crate) fn of_sidecar(agent: &AgentHandle, metrics: Arc<Metrics>) -> Self {
+        Self::with_agent(agent.view.clone(), agent.identity.clone(), metrics, Some(agent.clone()))
+    }
+
+    fn with_agent(
+        view: watch::Receiver<Arc<View>>,
+        identity: LiveIdentity,
+        metrics: Arc<Metrics>,
+        agent: Option<AgentHandle>,
+    ) -> Self {
         Self(Arc::new(PoolState {
             view,
+            agent,
             identity,
             metrics,
             slots: Mutex::default(),
@@ -365,7 +385,11 @@ impl PoolState {
 
     /// Whether data residency excludes the cluster of a session.
     fn is_excluded(&self, (destination, service): &SessionPoolKey) -> bool {
-        destination.cluster().is_some_and(|cluster| self.view.borrow().exclusion_of(service, cluster).is_some())
+        let Some(cluster) = destination.cluster() else { return false };
+        let view = self.view.borrow().clone();
+        // A confinement names only exporters, and a cluster that drains is none.
+        view.exclusion_of(service, cluster).is_some()
+            || crossed_border(&view, std::slice::from_ref(service), RoutedDestination::Cluster(cluster)).is_some()
     }
 
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.

@@ -3,6 +3,8 @@
 //! A level loses its share at once but regains it slowly, as long as farther levels can still carry the traffic: a
 //! level that has just recovered may fail again.
 
+pub mod open_calls;
+
 use std::time::Duration;
 
 use crate::decision::plan::{LocalityPlan, WHOLE};

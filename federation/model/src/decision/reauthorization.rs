@@ -6,6 +6,10 @@
 //! - a policy or an `export-to` that is broken, and so denies more than its author wrote;
 //! - an instance that leaves one of its services, and so loses the export and the `ALLOW` policies of that service;
 //! - an external authorizer, which is not asked again.
+//!
+//! The called side applies the rules that protect it ([`EstablishedCall`]). Those that protect the caller apply in the
+//! caller's proxy, which cannot rely on a cluster that it must not call ([`export_ban`], [`crossed_border`]). A missing
+//! export proves nothing to the caller: its cluster may drain, or its `export-to` may be broken.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,11 +20,12 @@ use imbl::ordmap::DiffItem;
 
 use super::membership::{MembershipDenial, may_call};
 use crate::name::spiffe::{SpiffeId, WorkloadName};
-use crate::name::{NamespacedName, ServiceName};
+use crate::name::{ClusterName, Label, NamespacedName, ServiceName};
 use crate::rules::authorization::{
     AccessRequest, AppliedPolicy, AuthorizationPolicy, AuthzAction, AuthzDenial, evaluate_policies,
 };
-use crate::view::{PolicyTarget, RemoteCluster, Service, View};
+use crate::service::ClusterTrust;
+use crate::view::{PolicyTarget, RemoteCluster, ResidencyBorder, Service, View};
 
 /// How long an open call may be forbidden before it ends. The policies of one change arrive one by one, and the first
 /// `ALLOW` policy forbids the callers of all others.
@@ -119,26 +124,95 @@ fn certain_denial<'a>(
     evaluate_policies(sound, access).err()
 }
 
-/// Whether `after` may forbid an open call that `before` does not. Changes of health and capacity, which are most, do
-/// not.
+/// The reason why a cluster may not export a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExportBan {
+    /// The cluster is untrusted, and no export rule covers the service.
+    #[error("the called cluster is untrusted")]
+    Untrusted,
+    /// The cluster is a witness.
+    #[error("the called cluster is a witness")]
+    Witness,
+    /// The export rule of the service does not name the cluster.
+    #[error("an export rule excludes the called cluster")]
+    Rule,
+}
+
+/// Returns the reason for which `view` certainly forbids `cluster` to serve `service`, if it does. These rules come
+/// from the registry, so the state of the catalog casts no doubt on them.
+#[must_use]
+pub fn export_ban(view: &View, service: &ServiceName, cluster: &ClusterName) -> Option<ExportBan> {
+    let limits = &view.destination_limits;
+    let ban = match limits.exporters_of(service) {
+        _ if limits.witnesses.contains(cluster) => ExportBan::Witness,
+        Some(exporters) if !exporters.contains(cluster) => ExportBan::Rule,
+        None if view.trust_in(cluster) != ClusterTrust::Trusted => ExportBan::Untrusted,
+        Some(_) | None => return None,
+    };
+    // The registry has no forbidden export, so one in the view proves a rule that the view lacks.
+    let mut remotes = view.services.get(service).into_iter().flat_map(|service| &service.remotes);
+    let is_exported = remotes.any(|remote| remote.cluster.name == *cluster);
+    (view.covers(service) && !is_exported).then_some(ban)
+}
+
+/// A place outside the local cluster to which a route has led a call.
+#[derive(Clone, Copy, Debug)]
+pub enum RoutedDestination<'a> {
+    /// Another member.
+    Cluster(&'a ClusterName),
+    /// An external host, whose location is unknown.
+    ExternalHost,
+}
+
+/// Returns the name of a rule for data residency that covers one of a route's `services`, and excludes `destination`.
+#[must_use]
+pub fn crossed_border<'a>(
+    view: &'a View,
+    services: &[ServiceName],
+    destination: RoutedDestination<'_>,
+) -> Option<&'a Label> {
+    let is_crossed = |border: &&ResidencyBorder| {
+        let is_allowed = matches!(destination, RoutedDestination::Cluster(cluster) if border.allowed.contains(cluster));
+        !is_allowed && services.iter().any(|service| border.covers(service))
+    };
+    view.destination_limits.borders.iter().find(is_crossed).map(|border| &border.rule)
+}
+
+/// Whether `after` may forbid an open call that `before` does not, or shows that a call is at a standby. Changes of
+/// health and capacity, which are most, do neither.
 #[must_use]
 pub fn changes_access(before: &View, after: &View) -> bool {
     before.has_current_rules != after.has_current_rules
         || before.authorizations != after.authorizations
         || before.guarded != after.guarded
         || before.forwarders != after.forwarders
+        || before.destination_limits.borders != after.destination_limits.borders
         || before.clusters.diff(&after.clusters).any(|change| match change {
             DiffItem::Update { old: (_, old), new: (_, new) } => !has_same_rights(old, new),
             DiffItem::Add(..) | DiffItem::Remove(..) => true,
         })
         || before.services.diff(&after.services).any(|change| match change {
-            DiffItem::Update { old: (_, old), new: (_, new) } => !has_same_access(old, new),
-            DiffItem::Add(_, service) | DiffItem::Remove(_, service) => !service.endpoints.is_empty(),
+            DiffItem::Update { old: (_, old), new: (_, new) } => {
+                !has_same_access(old, new) || !has_same_sites(old, new)
+            }
+            DiffItem::Add(_, service) | DiffItem::Remove(_, service) => {
+                !service.endpoints.is_empty() || service.steering.is_some()
+            }
         })
 }
 
 fn has_same_rights(old: &RemoteCluster, new: &RemoteCluster) -> bool {
     old.trust == new.trust && old.locality.region == new.locality.region
+}
+
+/// Whether a service and its subsets have the same priorities, and as many clusters to which these apply.
+fn has_same_sites(old: &Service, new: &Service) -> bool {
+    let has_same_counts = || {
+        let [old, new] = [old, new].map(|whole| whole.subsets.values().map(|subset| subset.remotes.len()));
+        old.eq(new)
+    };
+    old.steering == new.steering
+        && (new.steering.is_none() || (old.remotes.len() == new.remotes.len() && has_same_counts()))
 }
 
 /// Whether a service admits the same clusters, and has the same instances, which policies select by their service.

@@ -102,7 +102,11 @@ impl ConflictKind {
             Self::Labels => a.labels != b.labels,
             Self::Annotations => {
                 // These annotations are never a conflict: one cluster sets them for all exporters.
-                let shared = [ServiceSettings::BROWNOUT_FAILOVER, ServiceSettings::STANDBY_AFTER];
+                let shared = [
+                    ServiceSettings::BROWNOUT_FAILOVER,
+                    ServiceSettings::STANDBY_AFTER,
+                    ServiceSettings::KEEP_STANDBY_CONNECTIONS,
+                ];
                 let [a, b] =
                     [a, b].map(|one| one.annotations.iter().filter(|(name, _)| !shared.contains(&name.as_str())));
                 a.ne(b)

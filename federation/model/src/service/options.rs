@@ -26,6 +26,17 @@ pub struct ServiceOptions {
     pub has_brownout_failover: bool,
     /// Whether some caller may have a standby for the service, also among exports that the local cluster may not call.
     pub may_have_standby: bool,
+    /// The fate of the calls that have failed over to a standby. `None` if no export has a share or a priority.
+    pub standby_connections: Option<StandbyConnections>,
+}
+
+/// The fate of the connections and streams at a standby when the active site is back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StandbyConnections {
+    /// The caller's proxy ends them.
+    End,
+    /// They stay until the client or the server closes them.
+    Keep,
 }
 
 impl Default for ServiceOptions {
@@ -36,6 +47,7 @@ impl Default for ServiceOptions {
             preference: Preference::None,
             has_brownout_failover: true,
             may_have_standby: false,
+            standby_connections: None,
         }
     }
 }
@@ -50,13 +62,19 @@ impl ServiceOptions {
         let local_settings = local.and_then(|local| local.settings.as_deref());
         // A cluster without the Service follows the oldest export (KEP-1645).
         let effective_settings = if local.is_some() { local_settings } else { oldest_export };
-        let mut all_settings = all_exports.chain(local_settings);
+        let all_settings = Vec::from_iter(all_exports.chain(local_settings));
+        let is_stated = |is_set: fn(&ServiceSettings) -> bool| all_settings.iter().copied().any(is_set);
+        let standby_connections = match is_stated(ServiceSettings::keeps_standby_connections) {
+            true => StandbyConnections::Keep,
+            false => StandbyConnections::End,
+        };
 
         Self {
             local: local.map(|local| local.options.clone()).unwrap_or_default(),
             has_session_affinity: effective_settings.is_some_and(|settings| settings.affinity_secs.is_some()),
             preference: local_settings.map(ServiceSettings::preference).unwrap_or_default(),
-            has_brownout_failover: !all_settings.any(ServiceSettings::disables_brownout_failover),
+            has_brownout_failover: !is_stated(ServiceSettings::disables_brownout_failover),
+            standby_connections: is_stated(|settings| settings.claim.is_some()).then_some(standby_connections),
             ..Self::default()
         }
     }

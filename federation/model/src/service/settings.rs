@@ -159,6 +159,16 @@ impl ServiceSettings {
     /// Its valid values. One lost SYN takes a second, and a session fails after a minute.
     pub const STANDBY_AFTER_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 
+    /// The ServiceExport annotation that keeps the connections at a standby when the active site is back. It is
+    /// exported in the same way, as `true` or `false`.
+    pub const KEEP_STANDBY_CONNECTIONS: &str = "isthmus.dev/keep-standby-connections";
+
+    /// Whether the annotation [`Self::KEEP_STANDBY_CONNECTIONS`] is `true`.
+    #[must_use]
+    pub fn keeps_standby_connections(&self) -> bool {
+        self.annotations.get(Self::KEEP_STANDBY_CONNECTIONS).is_some_and(|value| value == "true")
+    }
+
     /// The value of the annotation [`Self::STANDBY_AFTER`].
     #[must_use]
     pub fn standby_after(&self) -> Option<Duration> {

@@ -99,6 +99,7 @@ impl ViewSources {
             epoch: registry.epoch(),
             control_ports: self.control_ports(),
             clusters,
+            destination_limits: super::DestinationLimits::new(self),
             agreement: self.agreement.clone(),
             catalog: self.catalog.freshness,
             has_current_rules: self.catalog.freshness.is_current(),

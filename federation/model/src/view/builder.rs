@@ -100,6 +100,7 @@ impl<'a> SourcesChange<'a> {
             roots: reuse_if_equal(&self.view.roots, registry.root_certificates().into()),
             epoch: registry.epoch(),
             clusters: self.current_clusters(),
+            destination_limits: self.view.destination_limits.next(&self.before.registry, self.now),
             agreement: self.now.agreement.clone(),
             catalog: self.now.catalog.freshness,
             has_current_rules: self.now.catalog.freshness.is_current(),

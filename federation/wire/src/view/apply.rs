@@ -69,6 +69,11 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         epoch,
         has_current_rules: update.has_current_rules.unwrap_or(view.has_current_rules),
         clusters,
+        destination_limits: decode_or_keep(
+            update.destination_limits.as_deref(),
+            super::destination_limits::decode,
+            &view.destination_limits,
+        )?,
         services,
         vips,
         unimported: decode_or_keep(update.unimported.as_deref(), decode::unimported_services, &view.unimported)?,

@@ -87,6 +87,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     let vips: OrdMap<IpAddr, ServiceName> = services.values().flat_map(named).collect();
     let unimported = absent.iter().filter(|name| full.unimported.contains_key(*name));
     let unimported = unimported.map(|name| (name.clone(), ())).collect();
+    let destination_limits = full.destination_limits.for_services(services.keys().chain(&absent));
     let coverage = Coverage::Partial { absent, absent_addresses };
     View {
         generation: full.generation,
@@ -97,6 +98,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         has_current_rules: full.has_current_rules,
         control_ports: full.control_ports.clone(),
         clusters: full.clusters.clone(),
+        destination_limits,
         services,
         vips,
         unimported,
@@ -215,6 +217,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         generation,
         control_ports,
         clusters,
+        destination_limits,
         unimported,
         agreement,
         outside,
@@ -260,6 +263,8 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
     let update = control::Update {
         generation: 0,
         clusters: (from.clusters != *clusters).then(|| encode::clusters(clusters)),
+        destination_limits: (from.destination_limits != *destination_limits)
+            .then(|| Box::new(super::destination_limits::encode(destination_limits))),
         roots: roots_changed(from, to).then(|| encode::roots(to)),
         services: changed(from, to).into_iter().map(|service| encode::service(service)).collect(),
         absent: added(from_absent, to_absent),

@@ -4,7 +4,9 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use isthmus_model::service::{ConcurrencyLimit, LocalOptions, Preference, ServiceOptions, TunnelRules};
+use isthmus_model::service::{
+    ConcurrencyLimit, LocalOptions, Preference, ServiceOptions, StandbyConnections, TunnelRules,
+};
 
 use crate::control;
 use crate::error::WireError;
@@ -12,7 +14,14 @@ use crate::field;
 
 /// Returns a message in which only the options are set.
 pub(super) fn encode(options: &ServiceOptions) -> control::Service {
-    let ServiceOptions { local, has_session_affinity, preference, has_brownout_failover, may_have_standby } = options;
+    let ServiceOptions {
+        local,
+        has_session_affinity,
+        preference,
+        has_brownout_failover,
+        may_have_standby,
+        standby_connections,
+    } = options;
     let LocalOptions { fails_over, tunnels, concurrency_limit, has_broken_export_to } = local;
     let TunnelRules { http_only, is_forward_proxy, closes_connections } =
         tunnels.as_deref().cloned().unwrap_or_default();
@@ -28,6 +37,7 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
         preference: encode_preference(*preference).into(),
         has_brownout_failover: *has_brownout_failover,
         may_have_standby: *may_have_standby,
+        keeps_standby_connections: standby_connections.map(|fate| fate == StandbyConnections::Keep),
         ..control::Service::default()
     }
 }
@@ -44,6 +54,9 @@ pub(super) fn decode(record: &control::Service) -> Result<ServiceOptions, WireEr
         preference: decode_preference(record.preference),
         has_brownout_failover: record.has_brownout_failover,
         may_have_standby: record.may_have_standby,
+        standby_connections: record
+            .keeps_standby_connections
+            .map(|keeps| if keeps { StandbyConnections::Keep } else { StandbyConnections::End }),
     })
 }
 
@@ -115,6 +128,8 @@ mod tests {
         |options| options.preference = Preference::Node,
         |options| options.has_brownout_failover = false,
         |options| options.may_have_standby = true,
+        |options| options.standby_connections = Some(StandbyConnections::End),
+        |options| options.standby_connections = Some(StandbyConnections::Keep),
     ];
 
     fn tunnel_rules(options: &mut ServiceOptions) -> &mut TunnelRules {
@@ -179,6 +194,7 @@ mod tests {
             preference: Preference::Node,
             has_brownout_failover: false,
             may_have_standby: true,
+            standby_connections: Some(StandbyConnections::Keep),
         };
         assert_eq!(changed, expected);
     }

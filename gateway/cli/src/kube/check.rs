@@ -11,6 +11,7 @@ mod pods;
 mod preflight;
 mod problems;
 mod references;
+mod standbys;
 mod stranded;
 mod upgrade;
 
@@ -243,6 +244,7 @@ impl Installation {
             &ask("problem list"),
         ));
         findings.extend(self.check_direct_calls(&status).await?);
+        findings.extend(self.check_standby_connections(&status).await?);
         let voting: BTreeSet<_> = status.registry.voters.iter().map(|voter| &voter.cluster).collect();
         if voting.len() < VOTERS_MIN {
             let what =

@@ -83,7 +83,8 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
     });
     let callers = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
     let standby_after = text(ServiceSettings::STANDBY_AFTER).and_then(|text| read_standby_after(&text, warnings));
-    let annotations = standby_after.into_iter().collect();
+    let keeps = text(ServiceSettings::KEEP_STANDBY_CONNECTIONS).and_then(|text| read_keep_connections(&text, warnings));
+    let annotations = standby_after.into_iter().chain(keeps).collect();
     let steering = ExportRecord { annotations, claim, has_cluster_name, ..callers.unwrap_or_default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
@@ -113,6 +114,17 @@ fn read_standby_after(text: &str, warnings: &mut Vec<FieldError>) -> Option<(Str
             None
         }
     }
+}
+
+/// Reads whether connections stay at a standby, and returns that as an exported annotation.
+fn read_keep_connections(text: &str, warnings: &mut Vec<FieldError>) -> Option<(String, String)> {
+    const NAME: &str = ServiceSettings::KEEP_STANDBY_CONNECTIONS;
+    let Ok(keeps) = text.parse::<bool>() else {
+        warnings
+            .push(FieldError::about(NAME, format!("{NAME}: {text:?} is not supported: write \"true\" or \"false\"")));
+        return None;
+    };
+    Some((NAME.to_owned(), keeps.to_string()))
 }
 
 /// Parses the `export-to` list of clusters into a record that has nothing else. An invalid entry is skipped with a
@@ -195,6 +207,19 @@ mod tests {
             assert_eq!(settings.standby_after().map(|after| after.as_millis()), millis, "{text}");
             assert_eq!(warnings.is_empty(), millis.is_some(), "{text}");
             assert_eq!(record.claim, Some(TrafficClaim::Priority(1)));
+        }
+    }
+
+    #[test]
+    fn wish_to_keep_standby_connections_is_exported() {
+        for (text, keeps, is_valid) in [("true", true, true), ("false", false, true), ("yes", false, false)] {
+            let annotations = json!({ServiceSettings::KEEP_STANDBY_CONNECTIONS: text});
+            let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
+            let mut warnings = Vec::new();
+            let record =
+                convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut warnings).expect("valid");
+            let settings = ServiceSettings { annotations: record.annotations, ..ServiceSettings::default() };
+            assert_eq!((settings.keeps_standby_connections(), warnings.is_empty()), (keeps, is_valid), "{text}");
         }
     }
 

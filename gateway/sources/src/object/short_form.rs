@@ -54,6 +54,8 @@ struct Brief {
     priority: Option<Value>,
     /// The time for which the active site must be unreachable before its standby gets calls.
     standby_after: Option<Value>,
+    /// Whether the connections that have failed over to a standby stay there when the active site is back.
+    keep_standby_connections: Option<bool>,
     /// Whether this cluster's instances also get a cluster-specific DNS name.
     cluster_name: Option<bool>,
     /// The other clusters that may call the instances. An explicit null allows no other cluster.
@@ -155,6 +157,7 @@ impl Brief {
             (SHARE_ANNOTATION, self.share),
             (PRIORITY_ANNOTATION, self.priority),
             (ServiceSettings::STANDBY_AFTER, self.standby_after),
+            (ServiceSettings::KEEP_STANDBY_CONNECTIONS, self.keep_standby_connections.map(Value::from)),
             (CLUSTER_NAME_ANNOTATION, self.cluster_name.map(Value::from)),
             (EXPORT_TO_ANNOTATION, self.export_to),
         ];
@@ -169,7 +172,8 @@ impl Brief {
         } else if !stated.is_empty() {
             return Err(FieldError::about(
                 "export",
-                "`share`, `priority`, `standby_after`, `cluster_name` and `export_to` need an export: remove `export: false`",
+                "`share`, `priority`, `standby_after`, `keep_standby_connections`, `cluster_name` and `export_to` need \
+                 an export: remove `export: false`",
             ));
         }
         Ok(objects)

@@ -14,7 +14,7 @@ use http_body_util::BodyExt;
 use tokio::time::timeout;
 
 use super::{BodyError, IncomingBody, Made};
-use crate::http::body_guard::ForbiddenSignal;
+use crate::http::body_guard::AbortSignal;
 use crate::http::idle::{BodyIdleHandle, IdleTimer};
 use crate::http::interim::Interims;
 use crate::http::replay::REPLAYED_WITHIN;
@@ -27,7 +27,7 @@ pub struct RequestBody {
     /// The unread rest of the body; `None` once the body has ended.
     incoming: Option<IncomingBody>,
     side: Option<Box<BodyIdleHandle>>,
-    forbidden: Option<Box<ForbiddenSignal>>,
+    abort: Option<Box<AbortSignal>>,
     /// A guard that is dropped when the body ends.
     held: Option<Box<dyn Send + Sync>>,
     /// The number of bytes received, if they are counted.
@@ -51,7 +51,7 @@ impl RequestBody {
             peeked: Default::default(),
             incoming: Default::default(),
             side: Default::default(),
-            forbidden: Default::default(),
+            abort: Default::default(),
             held: Default::default(),
             byte_counter: Default::default(),
             interims: Default::default(),
@@ -93,7 +93,7 @@ impl RequestBody {
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(in crate::http) fn buffer_small_frames(&mut self, cx: &mut Context<'_>) {
-        if self.forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
+        if self.abort.as_mut().is_some_and(|abort| abort.poll_error(cx).is_some()) {
             return;
         }
         if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.expects_continue) {
@@ -114,7 +114,12 @@ impl RequestBody {
 
     /// Makes reading the body fail when `forbidden` completes.
     pub(crate) fn fail_when_forbidden(&mut self, forbidden: BoxFuture<'static, ()>) {
-        self.forbidden = Some(ForbiddenSignal::new(forbidden));
+        AbortSignal::add(&mut self.abort, forbidden, || BodyError::Forbidden);
+    }
+
+    /// Makes reading the body fail as on a lost connection when `abort` completes.
+    pub(crate) fn break_when(&mut self, abort: BoxFuture<'static, ()>) {
+        AbortSignal::add(&mut self.abort, abort, BodyError::withdrawn);
     }
 
     /// The body's length: as announced, or counted as it arrives.
@@ -169,13 +174,13 @@ impl HttpBody for RequestBody {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { peeked, incoming, side, forbidden, held, byte_counter, interims, expects_continue } = self.get_mut();
+        let Self { peeked, incoming, side, abort, held, byte_counter, interims, expects_continue } = self.get_mut();
         if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next_frame()) {
             return Poll::Ready(Some(Ok(frame)));
         }
         let Some(arriving) = incoming else { return Poll::Ready(None) };
-        if forbidden.as_mut().is_some_and(|forbidden| forbidden.poll_is_set(cx)) {
-            return Poll::Ready(Some(Err(BodyError::Forbidden)));
+        if let Some(error) = abort.as_mut().and_then(|abort| abort.poll_error(cx)) {
+            return Poll::Ready(Some(Err(error)));
         }
         if take(expects_continue) {
             interims.iter().for_each(Interims::invite);

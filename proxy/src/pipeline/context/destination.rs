@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use http::HeaderValue;
+use isthmus_model::name::ServiceName;
 use isthmus_model::service::ServicePort;
 use isthmus_model::view::{Extent, Service, View};
 use parking_lot::Mutex;
@@ -21,6 +22,8 @@ pub(crate) struct ServiceDestination {
     pub(crate) external: Option<Arc<str>>,
     /// Whether a dry run has restricted the service to one cluster, so that it must not be refreshed from the view.
     pub(crate) is_pinned: bool,
+    /// The other services whose rules for data residency apply to the call, because a route has led it here.
+    pub(crate) routed_services: Option<Arc<[ServiceName]>>,
 }
 
 impl ServiceDestination {

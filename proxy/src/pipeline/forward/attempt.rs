@@ -57,6 +57,9 @@ impl AttemptState {
     /// Begins an attempt, and marks the request as not sent.
     pub(super) fn begin(pick: Pick, outgoing: &UpstreamRequest<'_>) -> Self {
         outgoing.is_sent.store(false, Ordering::Relaxed);
+        if let Some(call) = &outgoing.watched_upload {
+            call.set_cluster(pick.key().cluster());
+        }
         let own_deadline = outgoing.attempt_timeout.map(|timeout| Deadline::now() + timeout);
         let deadline = outgoing.deadline.into_iter().chain(own_deadline).min();
         Self { pick, pair: None, session: None, deadline }

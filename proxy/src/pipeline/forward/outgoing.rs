@@ -16,8 +16,8 @@ use isthmus_wire::observe::Cause;
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::CallAuthorizers;
 use super::mirror::IsMirror;
+use super::{CallAuthorizers, OutboundCall};
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::{AbsoluteForm, Inspected};
 use crate::http::body::BodyError;
@@ -43,6 +43,8 @@ pub(super) struct UpstreamRequest<'a> {
     /// The head, with `Host` and without the body. An upgrade has the form of an extended CONNECT (RFC 8441).
     pub(super) head: &'a Request<RequestBody>,
     pub(super) body: Replay,
+    /// The call, if this proxy may have to end its upload.
+    pub(super) watched_upload: Option<Arc<OutboundCall>>,
     /// The receiver of interim responses.
     pub(super) interims: Option<Interims>,
     /// Whether the application gets it as HTTP/2.
@@ -103,6 +105,7 @@ impl<'a> UpstreamRequest<'a> {
         let outgoing = Self {
             head: request,
             body,
+            watched_upload: None,
             interims: received.interims(),
             is_http2,
             prefers_http2: *prefers_http2,

@@ -58,6 +58,7 @@ impl OwnRequest {
         let outgoing = UpstreamRequest {
             head: &head,
             body,
+            watched_upload: None,
             interims: None,
             is_http2: speaks_http2(destination.port.protocol, is_http2, head.headers()),
             prefers_http2: is_http2,

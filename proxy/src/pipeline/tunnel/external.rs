@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use isthmus_model::name::ServiceName;
 
 use super::open::{TunnelOptions, open_with};
 use super::{log_end, own_permit, record_failed_open};
@@ -13,7 +14,7 @@ use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
 use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
 use crate::pipeline::classify::Detector;
-use crate::pipeline::context::{Connection, Error, Exchange, RequestRecord};
+use crate::pipeline::context::{Connection, Error, Exchange, RequestRecord, ServiceDestination};
 use crate::pipeline::external::ExternalCall;
 use crate::upstream::application::CONNECT_WITHIN;
 use crate::upstream::passthrough::{FlowTuple, REDIRECTED_WITHIN};
@@ -22,11 +23,12 @@ use crate::upstream::passthrough::{FlowTuple, REDIRECTED_WITHIN};
 pub(in crate::pipeline) async fn connect_to_host(
     connection: &Arc<Connection>,
     call: &ExternalCall,
+    routed_services: Option<Arc<[ServiceName]>>,
     exchange: &mut Exchange,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let plane = &connection.plane;
-    let destination = call.as_service(plane, None).await?;
+    let destination = ServiceDestination { routed_services, ..call.as_service(plane, None).await? };
     let tls = call.tls_connector(plane)?;
     let permit = own_permit(connection, exchange)?;
     let fields = PeerFields { client: connection.peer.unauthenticated_address(), ..PeerFields::default() };
@@ -58,13 +60,14 @@ pub(in crate::pipeline) async fn connect_to_host(
 pub(crate) async fn forward_to_host(
     connection: &Connection,
     call: &ExternalCall,
+    routed_services: Option<Arc<[ServiceName]>>,
     flow: FlowTuple,
     is_tls: bool,
     client: BoxedStream,
 ) -> Result<(), Error> {
     let plane = &connection.plane;
     let tls = if is_tls { None } else { call.tls_connector(plane)? };
-    let destination = call.as_service(plane, None).await?;
+    let destination = ServiceDestination { routed_services, ..call.as_service(plane, None).await? };
     let endpoints = &destination.service.endpoints;
     let mut addresses = endpoints.iter().map(|endpoint| endpoint.instance_key());
     let options = TunnelOptions {

@@ -1,5 +1,6 @@
 //! Opens a byte stream to the first upstream of a service that accepts it.
 
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,7 +34,9 @@ use crate::pipeline::affinity::connection_key;
 use crate::pipeline::authorize::{DirectCall, DirectWatch, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
-use crate::pipeline::forward::{AttemptError, check_delivery, no_response_error};
+use crate::pipeline::forward::{
+    AttemptError, OutboundCall, TrackedClient, TurnTracker, check_delivery, no_response_error,
+};
 use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{
@@ -53,6 +56,8 @@ pub(super) struct UpstreamTunnel {
     /// stream is then used only to detect whether the server speaks first.
     http_only_port: Option<u16>,
     close_conditions: CloseConditions,
+    /// Set if the connection may have to end in a pause, because it may be at a standby.
+    turns: Option<TurnTracker>,
     pick: Pick,
     _permit: BreakerPermit,
     _client_permit: Option<ConnectionPermit>,
@@ -92,9 +97,19 @@ impl UpstreamTunnel {
         detector: &mut Detector,
         client: &mut S,
     ) -> io::Result<()> {
-        match &mut self.transport {
-            TunnelTransport::Secured(stream, _) => detector.read_client_and_server(client, stream).await,
-            TunnelTransport::Direct(stream) => detector.read_client_and_server(client, stream).await,
+        let Self { transport, close_conditions: CloseConditions { abort, .. }, .. } = self;
+        let detecting = async {
+            match transport {
+                TunnelTransport::Secured(stream, _) => detector.read_client_and_server(client, stream).await,
+                TunnelTransport::Direct(stream) => detector.read_client_and_server(client, stream).await,
+            }
+        };
+        // A pool's unused connection stays here, and would take its first calls to a place that must not get them.
+        let aborted = async { if let Some(abort) = abort { abort.await } else { pending().await } };
+        tokio::select! {
+            biased;
+            detected = detecting => detected,
+            () = aborted => Err(io::Error::other("the connection's destination must not get it any more")),
         }
     }
 
@@ -109,7 +124,8 @@ impl UpstreamTunnel {
             TunnelTransport::Direct(stream) => (Box::new(stream), None),
         };
         let session = lease.as_ref().map(|lease| &**lease.liveness());
-        let mut client = WatchedClient::new(client, &self.pick, session, self.ends.port);
+        let mut client =
+            WatchedClient::new(TrackedClient::new(client, self.turns), &self.pick, session, self.ends.port);
         let flow = self.ends.begin();
         copy(&mut client, &mut Prefixed::new(said, stream), self.close_conditions, Some(flow.bytes())).await
     }
@@ -238,9 +254,18 @@ pub(super) async fn open_with(
                 let is_promised =
                     |to: &SocketAddr| plane.view().declared_http_protocol(*to, Some(&name.namespace)).is_some();
                 let http_only_port = upstream.filter(|to| is_direct && is_promised(to)).map(|to| to.port());
-                let close_conditions = close_conditions(plane, destination, &pick).or_abort(forbidden);
-                let tunnel =
-                    UpstreamTunnel { transport, ends, http_only_port, close_conditions, pick, _permit, _client_permit };
+                let (close_conditions, turns) = close_conditions(plane, destination, &pick);
+                let close_conditions = close_conditions.or_abort(forbidden);
+                let tunnel = UpstreamTunnel {
+                    transport,
+                    ends,
+                    http_only_port,
+                    close_conditions,
+                    turns,
+                    pick,
+                    _permit,
+                    _client_permit,
+                };
                 return Ok(tunnel);
             }
             Err(AttemptError::Refused(reason)) => {
@@ -256,13 +281,14 @@ pub(super) async fn open_with(
     Err(no_response_error(plane, destination, attempts.failure()))
 }
 
-/// Returns the conditions that close a connection to the instance of `pick`: the idle timeout, and a local instance
-/// leaving its service. Other clusters watch their own instances.
+/// Returns the conditions that close a connection to the instance of `pick`: the idle timeout, the end of its
+/// [`OutboundCall`], and a local instance leaving its service. Other clusters watch their own instances.
 fn close_conditions(
     plane: &DataPlane,
-    ServiceDestination { service, port, extent, .. }: &ServiceDestination,
+    destination: &ServiceDestination,
     pick: &Pick,
-) -> CloseConditions {
+) -> (CloseConditions, Option<TurnTracker>) {
+    let ServiceDestination { service, port, extent, .. } = destination;
     // A call to a pod's address is attributed to an arbitrary service of the pod, so leaving that service closes the
     // connection only if the service is headless.
     let is_balanced = !matches!(extent, Extent::Instance(_));
@@ -273,7 +299,12 @@ fn close_conditions(
         }
         _ => None,
     };
-    CloseConditions { idle: service.traffic_policy(port.port).tcp.idle_timeout, abort }
+    let conditions = CloseConditions { idle: service.traffic_policy(port.port).tcp.idle_timeout, abort };
+
+    let Some(call) = OutboundCall::new(plane, destination) else { return (conditions, None) };
+    call.set_cluster(pick.key().cluster());
+    let (ended, turns) = call.watch_connection();
+    (conditions.or_abort(Some(ended)), turns)
 }
 
 /// Opens the tunnel to one upstream. Reports stalls through `stall_signal`.

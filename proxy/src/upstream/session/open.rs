@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::export_ban::BanTimer;
 use super::liveness::SessionLiveness;
 use super::spread::TransferSpreader;
 use super::{PoolState, SessionPoolKey};
@@ -205,6 +206,7 @@ async fn drive_connection(
     metrics.tunnels.inc();
     let mut connection = pin!(connection.run());
     let mut check = OnWake::new(sleep(IDLE_CHECK_INTERVAL));
+    let mut ban_timer = BanTimer::default();
     let ended = loop {
         tokio::select! {
             biased;
@@ -214,6 +216,15 @@ async fn drive_connection(
                 check = OnWake::new(sleep(IDLE_CHECK_INTERVAL));
                 // Dropping the connection resets its streams, which would otherwise go on crossing the border.
                 if pool.upgrade().is_some_and(|pool| pool.is_excluded(&key)) {
+                    break Err(h2::Reason::CANCEL.into());
+                }
+                if let Some(reason) = pool.upgrade().and_then(|pool| ban_timer.check(&pool, &key)) {
+                    let calls = session.upgrade().map_or(0, |session| session.stream_count());
+                    if calls > 0 {
+                        metrics.forbidden_calls_ended.inc_by(calls as u64);
+                        let cluster = key.0.cluster().map(tracing::field::display);
+                        tracing::info!(service = %key.1, cluster, calls, %reason, "ended an open call that is no longer allowed");
+                    }
                     break Err(h2::Reason::CANCEL.into());
                 }
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())

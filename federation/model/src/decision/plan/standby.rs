@@ -26,6 +26,8 @@ const ASKED_CLUSTERS_MAX: usize = 4;
 /// The reason why calls skip a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipReason {
+    /// The call failed over earlier, and is still open. The other reasons say more, and so sort later.
+    OpenCall,
     /// The cluster reports that it has no healthy instance.
     NoInstance,
     /// All of its instances are ejected because they hang or fail every call.

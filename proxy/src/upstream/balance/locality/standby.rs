@@ -3,6 +3,7 @@
 
 mod outage;
 mod probes;
+mod returns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
