@@ -17,7 +17,7 @@
 //! | --- | --- |
 //! | `context` | the types that all stages share |
 //! | `authenticate`, `changes`, `cors`, `external`, `read`, `respond` | steps on one message; `respond` has all errors |
-//! | `affinity`, `authorize`, `observe`, `resolve` | the destination, and the caller's right to call it |
+//! | `affinity`, `authorize`, `observe`, `progress`, `resolve` | the destination, and the caller's right to call it |
 //! | `classify`, `route` | the protocol, and the route's rule |
 //! | `filter`, `forward`, `limit`, `serve` | changing, limiting and sending a request |
 //! | `dry_run`, `ext_authz`, `ext_proc`, `extend`, `plaintext`, `tunnel` | trial calls, extensions, and TCP |
@@ -43,6 +43,7 @@ mod ingress;
 mod limit;
 mod observe;
 pub(crate) mod plaintext;
+mod progress;
 mod read;
 pub(crate) mod resolve;
 mod respond;
@@ -204,6 +205,9 @@ async fn serve_inbound(
     open_call: &mut Option<Arc<OpenCall>>,
 ) -> Result<Response<Body>, Error> {
     if record.is_dry_run {
+        if let Some(report) = progress::answer_if_asked(connection, &exchange.request)? {
+            return Ok(report);
+        }
         dry_run::restore_authority(&connection.scope, &mut exchange.request)?;
     } else {
         let port = authorize::application_port(connection, &exchange.request);

@@ -4,9 +4,10 @@
 mod run;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use isthmus_model::service::{ConcurrencyLimit, ServiceSettings, TrafficClaim};
-use run::{Load, Results, Scenario, Sidecars, Work};
+use run::{DEADLOCK_SECS, Load, Results, Scenario, Sidecars, Work};
 
 use super::network::Network;
 use super::{check_seeds, seeds};
@@ -26,6 +27,7 @@ fn load(cluster: u8, rate: f64) -> Load {
         patience_secs: 2.0,
         tries: 1,
         work: Work::Compute,
+        is_read: false,
         median_secs: |_| 0.2,
         sigma: 0.3,
     }
@@ -42,6 +44,8 @@ fn scenario(instances: [u8; 3], loads: impl Into<Vec<Load>>) -> Scenario {
         time_scale: 1.0,
         sidecars: Sidecars::All,
         is_grpc: false,
+        is_tcp: false,
+        route_timeout: None,
         limit: ConcurrencyLimit::Adaptive,
         settings: Default::default(),
     }
@@ -213,4 +217,113 @@ scenarios! {
     one_impatient_client: from_start(2, [Load { patience_secs: 30.0, ..load(0, 10.0) }, Load { during: 0.0..10.0, patience_secs: 0.7, ..load(1, 60.0) }])
         => |results, _| results.good[0] == 100.0;
     one_impatient_client_in_a_burst: from_start(2, [patient_burst(), Load { patience_secs: 0.7, ..load(0, 10.0) }]) => |results, _| results.good[0] == 100.0;
+}
+
+/// `c1` is the active site and `c2` its standby, with one instance each. The callers are in `c0`.
+fn active_site(loads: impl Into<Vec<Load>>) -> Scenario {
+    let settings = [ServiceSettings::default(), priority(1), priority(2)];
+    Scenario { workers: 3, settings, measured: 0.0..ACTIVE_SITE_SECS, ..scenario([0, 1, 1], loads) }
+}
+
+fn orders(work: Work) -> Load {
+    Load { work, median_secs: |_| 0.4, ..load(0, 4.0) }
+}
+
+/// The active site gets so many further calls within two seconds, and needs 14 s for each hundred.
+fn burst(calls: f64) -> Scenario {
+    active_site([orders(Work::Compute), Load { rate: calls / 2.0, during: 0.0..2.0, ..orders(Work::Compute) }])
+}
+
+/// The first load deadlocks, while health checks and reads are answered.
+fn deadlock(work: Work) -> Scenario {
+    let read = Load { is_read: true, median_secs: |_| 0.01, ..orders(Work::Poll) };
+    active_site([orders(work), orders(Work::Health), read])
+}
+
+fn long_polls(median_secs: fn(f64) -> f64) -> Load {
+    Load { median_secs, sigma: 1.0, ..orders(Work::Poll) }
+}
+
+/// Returns the scenario with only its first load.
+fn alone(scenario: Scenario) -> Scenario {
+    Scenario { loads: scenario.loads[..1].into(), ..scenario }
+}
+
+fn in_active_site(scenario: Scenario) -> Scenario {
+    for_all_loads(scenario, |load| load.cluster = 1)
+}
+
+fn standby_stays_closed(results: &Results, _: &dyn Fn() -> Results) -> bool {
+    results.arrived[2] == 0
+}
+
+/// Returns the condition that the first load is at the standby from a time in `first` until the deadlock ends.
+fn fails_over(first: Range<f64>) -> impl Fn(&Results, &dyn Fn() -> Results) -> bool + Sync {
+    move |results, _| is_at_standby(results, &first, DEADLOCK_SECS + 5.0)
+}
+
+/// An error ends its witness, so the calls return only with the next trial, after an ejection of 20 s.
+fn fails_over_until_a_trial(results: &Results, _: &dyn Fn() -> Results) -> bool {
+    is_at_standby(results, &WITH_SIDECAR, DEADLOCK_SECS + 22.0)
+}
+
+fn is_at_standby(results: &Results, first: &Range<f64>, returned_by: f64) -> bool {
+    let last = DEADLOCK_SECS - 2.0..returned_by;
+    let served_percent = 100.0 * (1.0 - (first.end + 5.0) / ACTIVE_SITE_SECS);
+    results.good[0] >= served_percent
+        && results.at_standby[0].as_ref().is_some_and(|at| first.contains(&at.start) && last.contains(&at.end))
+}
+
+/// The measured time of a scenario with a standby, and the times at which a deadlock opens that.
+const ACTIVE_SITE_SECS: f64 = 55.0;
+const WITH_SIDECAR: Range<f64> = 10.0..16.0;
+const WITHOUT_SIDECAR: Range<f64> = 17.0..24.0;
+
+// An instance that completes calls, however late, keeps its standby closed. One that completes none does not.
+scenarios! {
+    #[ignore = "needs more time"]
+    burst_opens_no_standby: burst(100.0) => standby_stays_closed;
+    deadlock_opens_the_standby: deadlock(Work::Deadlock) => fails_over(WITH_SIDECAR);
+}
+
+scenarios! {
+    #[ignore = "needs a full run"]
+    long_burst_opens_no_standby: Scenario { measured: 0.0..150.0, ..burst(1_000.0) } => standby_stays_closed;
+    local_burst_opens_no_standby: in_active_site(burst(300.0)) => standby_stays_closed;
+    burst_of_reads_opens_no_standby: for_all_loads(burst(300.0), |load| load.is_read = true) => standby_stays_closed;
+    burst_of_grpc_opens_no_standby: Scenario { is_grpc: true, ..burst(300.0) } => standby_stays_closed;
+    burst_of_connections_opens_no_standby: Scenario { is_tcp: true, ..burst(300.0) } => standby_stays_closed;
+    burst_of_ten_callers_opens_no_standby: for_all_loads(burst(300.0), |load| load.callers = 10) => standby_stays_closed;
+    burst_of_ten_callers_connections_opens_no_standby: for_all_loads(Scenario { is_tcp: true, ..burst(300.0) }, |load| load.callers = 10)
+        => standby_stays_closed;
+    burst_at_three_instances_opens_no_standby: Scenario { instances: [0, 3, 1], ..burst(900.0) } => standby_stays_closed;
+    burst_without_sidecars_opens_no_standby: Scenario { sidecars: Sidecars::None, ..burst(300.0) } => standby_stays_closed;
+    burst_of_direct_calls_opens_no_standby: in_active_site(Scenario { sidecars: Sidecars::OnlyCallers, ..burst(300.0) })
+        => standby_stays_closed;
+    burst_without_a_limit_opens_no_standby: Scenario { limit: ConcurrencyLimit::Off, ..burst(300.0) } => standby_stays_closed;
+    burst_with_route_timeouts_opens_no_standby: Scenario { route_timeout: Some(Duration::from_millis(1_500)), ..burst(300.0) }
+        => standby_stays_closed;
+    slow_dependency_opens_no_standby: Scenario { workers: MANY_WORKERS, ..active_site([Load { median_secs: |at| if at < 0.0 { 0.1 } else { 7.0 }, ..orders(Work::Compute) }]) }
+        => standby_stays_closed;
+    long_polls_open_no_standby: Scenario { measured: 0.0..120.0, ..active_site([long_polls(|_| 20.0)]) } => standby_stays_closed;
+    endless_polls_beside_reads_open_no_standby: Scenario { measured: 0.0..120.0, ..active_site([long_polls(|_| 1e5), Load { is_read: true, ..orders(Work::Compute) }]) }
+        => standby_stays_closed;
+    polls_that_fall_silent_beside_writes_open_no_standby: active_site([long_polls(|at| if at < 0.0 { 0.01 } else { 1e5 }), orders(Work::Compute)])
+        => standby_stays_closed;
+    deadlock_with_only_writes: alone(deadlock(Work::Deadlock)) => fails_over(WITH_SIDECAR);
+    deadlock_with_only_reads: for_all_loads(alone(deadlock(Work::Deadlock)), |load| load.is_read = true) => fails_over(WITH_SIDECAR);
+    deadlock_with_local_callers: in_active_site(deadlock(Work::Deadlock)) => fails_over(WITH_SIDECAR);
+    deadlock_with_late_errors: deadlock(Work::FailLate) => fails_over_until_a_trial;
+    deadlock_with_late_errors_of_grpc: Scenario { is_grpc: true, ..alone(deadlock(Work::FailLate)) } => fails_over_until_a_trial;
+    deadlock_with_grpc: Scenario { is_grpc: true, ..active_site([orders(Work::Deadlock), orders(Work::Health)]) } => fails_over(WITH_SIDECAR);
+    deadlock_with_connections: Scenario { is_tcp: true, ..alone(deadlock(Work::Deadlock)) } => fails_over(WITH_SIDECAR);
+    deadlock_with_route_timeouts: Scenario { route_timeout: Some(Duration::from_millis(1_500)), ..deadlock(Work::Deadlock) }
+        => fails_over(9.0..16.0);
+    deadlock_with_a_fixed_limit: Scenario { limit: ConcurrencyLimit::fixed(4).expect("valid"), ..alone(deadlock(Work::Deadlock)) }
+        => fails_over(10.0..20.0);
+    deadlock_of_three_busy_instances: for_all_loads(Scenario { instances: [0, 3, 1], workers: 30, ..alone(deadlock(Work::Deadlock)) }, |load| load.rate = 40.0)
+        => fails_over(10.0..20.0);
+    deadlock_without_sidecars: Scenario { sidecars: Sidecars::None, ..deadlock(Work::Deadlock) } => fails_over(WITHOUT_SIDECAR);
+    deadlock_with_direct_calls: in_active_site(Scenario { sidecars: Sidecars::OnlyCallers, ..deadlock(Work::Deadlock) })
+        => fails_over(WITHOUT_SIDECAR);
 }

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`], [`overload`] |
+//! | whether an instance hangs, or is only late | [`progress`] |
 //! | the end of a call that is open | [`reauthorization`] |
 //! | the host names and addresses that may be instances | [`host_access`] |
 //! | the roles of gateways | [`voters`], [`export_writer`] |
@@ -21,6 +22,7 @@ pub mod membership;
 pub mod overload;
 pub mod paths;
 pub mod plan;
+pub mod progress;
 pub mod quota;
 pub mod reauthorization;
 pub mod survival;

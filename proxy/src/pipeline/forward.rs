@@ -330,7 +330,8 @@ pub(super) async fn to_application(
         if let Some(call) = servers.call {
             call.set_application(*address);
         }
-        let reuse = outgoing.reuse_conditions(pooling, is_beside);
+        let mut reuse = outgoing.reuse_conditions(pooling, is_beside);
+        reuse.watched = admitted.as_ref().and_then(admit::AdmittedRequest::watched);
         let sent = applications.send(*address, *is_http2, reuse, body, &|| outgoing.build_request()).await;
         if let Some(admitted) = admitted {
             admitted.finish(&sent);

@@ -363,6 +363,7 @@ pub(super) async fn connect_to_address(
         }
         let until = CloseConditions { idle: tcp.idle_timeout, abort }.or_abort(call.map(OpenCall::into_abort));
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
+        let progress = watch::instance_progress(connection, address);
         connection.life.spawn(async move {
             let flow = ends.begin();
             let copying = async {
@@ -373,11 +374,11 @@ pub(super) async fn connect_to_address(
                     None if protocol.is_http() => only_tls(client),
                     None => client,
                 };
-                let mut stream = match tls {
+                let stream: BoxedStream = match tls {
                     None => Box::new(stream),
                     Some(tls) => tls.start_tls(stream, DownstreamProtocol::Bytes).await?,
                 };
-                copy(&mut client, &mut stream, until, Some(flow.bytes())).await
+                copy(&mut client, &mut watch::watch_server(stream, progress), until, Some(flow.bytes())).await
             };
             if let Err(error) = copying.await {
                 tracing::debug!(%address, %error, "a tunnel ended");

@@ -7,15 +7,17 @@
 //! A port's name is a hint. An application that answers in the other version gets the request again in that one, and
 //! gRPC-Web as gRPC. One that speaks gRPC-Web itself gets it as it is.
 
+mod forms;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forms::{check_response, http1_form, http2_form};
 use h2::ext::Protocol;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, WWW_AUTHENTICATE};
-use http::uri::Scheme;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::{Request, Response, StatusCode, Version};
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 
 use super::balance::attempts::{Delivery, RetrySafety};
@@ -23,12 +25,12 @@ use super::istio::IstioClient;
 use super::over_tls::TlsClient;
 use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, ConnectionReuse, FRESH_MAX, Http1, IDLE_MAX, Returning};
 use super::private::{PrivateUpstream, logs_connection_in};
+use super::progress::WatchedRequest;
 use super::streams;
 use crate::http::absolute_form::is_tunnel;
 use crate::http::grpc_web::{self, GrpcWebTranslation};
 use crate::http::h1::client::{Http1ClientConnection, Http1RequestError};
 use crate::http::h2::client::{Sender, ServerKind};
-use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
 use crate::http::server::DownstreamProtocol as Content;
 use crate::http::{Body, upgrade};
@@ -135,6 +137,26 @@ pub(crate) struct Reuse<'a> {
     pub(crate) has_route_retries: bool,
     /// Whether the application is this sidecar's own.
     pub(crate) is_own_app: bool,
+    /// Set if the exchange may have to outlive its caller.
+    pub(crate) watched: Option<&'a WatchedRequest>,
+}
+
+/// The properties of an HTTP/1 request that decide what follows its exchange.
+struct Http1Traits {
+    /// The requested upgrade, with whether that is a CONNECT.
+    protocol: Option<(Protocol, bool)>,
+    logs_in: bool,
+    is_web: bool,
+    safety: RetrySafety,
+}
+
+/// Returns the HTTP/1 form of a request, and its properties.
+fn prepare_http1(request: Request<Body>) -> (Http1Traits, Request<Body>) {
+    let protocol = request.extensions().get::<Protocol>().cloned().map(|protocol| (protocol, is_tunnel(&request)));
+    let logs_in = logs_connection_in(request.headers(), AUTHORIZATION);
+    let is_web = grpc_web::is_grpc_web(request.headers());
+    let request = http1_form(request);
+    (Http1Traits { protocol, logs_in, is_web, safety: RetrySafety::from_method(request.method()) }, request)
 }
 
 /// A pool of connections to applications: the process's plaintext ones, or those with one TLS configuration and server
@@ -207,9 +229,8 @@ impl ApplicationPool {
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
-        let keepalive = reuse.pooling.keepalive;
         if http2 {
-            match Box::pin(self.send_http2(address, keepalive, body, attempt)).await {
+            match Box::pin(self.send_http2(address, reuse, body, attempt)).await {
                 Err(AppError::Http1Only(_)) if body.is_intact() => {}
                 done => return done,
             }
@@ -226,12 +247,12 @@ impl ApplicationPool {
                     return Ok(response);
                 }
                 // A server without HTTP/2 may just close the connection. In that case, return its HTTP/1 response.
-                let translated = Box::pin(self.send_translated(address, keepalive, body, attempt)).await;
+                let translated = Box::pin(self.send_translated(address, reuse, body, attempt)).await;
                 translated.or_else(|error| {
                     if error.delivery_state(true) == Delivery::Unknown { Err(error) } else { Ok(response) }
                 })
             }
-            Http1Outcome::Http2Only => Box::pin(self.send_translated(address, keepalive, body, attempt))
+            Http1Outcome::Http2Only => Box::pin(self.send_translated(address, reuse, body, attempt))
                 .await
                 .inspect(|_| self.0.set_only_version(address, Version::HTTP_2)),
         }
@@ -241,7 +262,7 @@ impl ApplicationPool {
     async fn send_translated(
         &self,
         address: SocketAddr,
-        keepalive: Keepalive,
+        reuse: Reuse<'_>,
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
@@ -249,28 +270,28 @@ impl ApplicationPool {
             return Err(AppError::Exchange(address, SessionSendError::Broken(Http1RequestError::Http2.into())));
         }
         let Some(translation) = GrpcWebTranslation::of(attempt().headers()) else {
-            return self.send_http2(address, keepalive, body, attempt).await;
+            return self.send_http2(address, reuse, body, attempt).await;
         };
-        let sent = self.send_http2(address, keepalive, body, &|| translation.request(attempt())).await;
+        let sent = self.send_http2(address, reuse, body, &|| translation.request(attempt())).await;
         sent.map(|response| translation.response(response))
     }
 
     async fn send_http2(
         &self,
         address: SocketAddr,
-        keepalive: Keepalive,
+        reuse: Reuse<'_>,
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
         for _ in 0..REFUSED_RETRIES_MAX {
-            match self.try_http2(address, keepalive, body, attempt()).await {
+            match self.try_http2(address, reuse, body, attempt()).await {
                 Err(AppError::Exchange(_, SessionSendError::NotSent(error))) if body.is_intact() => {
                     tracing::debug!(%address, %error, "the application refused an HTTP/2 stream; retrying");
                 }
                 done => return done,
             }
         }
-        self.try_http2(address, keepalive, body, attempt()).await
+        self.try_http2(address, reuse, body, attempt()).await
     }
 
     async fn send_http1(
@@ -289,32 +310,31 @@ impl ApplicationPool {
             Some(occupied) => self.private_connection(occupied.take(), address),
             None => self.0.take_idle(address, if reuse.is_repeatable { idle_max } else { idle_max.min(FRESH_MAX) }),
         };
-        let mut is_web;
-        let (used, protocol, logs_in, response) = loop {
+        let (used, Http1Traits { protocol, logs_in, is_web, .. }, response) = loop {
             let is_kept = kept.is_some();
             let mut used = match kept.take() {
                 Some(kept) => kept,
                 None if self.0.speaks_only(address, Version::HTTP_2) => return Ok(Http1Outcome::Http2Only),
                 None => Box::pin(self.open_http1(address, reuse.pooling.keepalive)).await?,
             };
-            let (protocol, logs_in, safety, sending) = {
-                let request = attempt();
-                let protocol =
-                    request.extensions().get::<Protocol>().cloned().map(|protocol| (protocol, is_tunnel(&request)));
-                let logs_in = logs_connection_in(request.headers(), AUTHORIZATION);
-                is_web = grpc_web::is_grpc_web(request.headers());
-                let request = http1_form(request);
-                (protocol, logs_in, RetrySafety::from_method(request.method()), used.connection.send(request))
+            let (traits, request) = prepare_http1(attempt());
+            let sent = if let Some(watched) = reuse.watched {
+                let exchange = Box::pin(async move { (used.connection.send(request).await, used) });
+                let (sent, returned) = watched.await_response(exchange).await;
+                used = returned;
+                sent
+            } else {
+                used.connection.send(request).await
             };
-            match sending.await {
-                Ok(response) => break (used, protocol, logs_in, response),
+            match sent {
+                Ok(response) => break (used, traits, response),
                 Err(Http1RequestError::Http2) if !is_kept => return Ok(Http1Outcome::Http2Only),
                 Err(error) => {
                     // The application may have closed the connection while the request was in flight.
                     let was_stale = is_kept && matches!(error, Http1RequestError::Closed | Http1RequestError::Io(_));
                     let error = AppError::Exchange(address, SessionSendError::Broken(error.into()));
                     let may_resend =
-                        safety.may_repeat(error.delivery_state(reuse.is_own_app)) && !reuse.has_route_retries;
+                        traits.safety.may_repeat(error.delivery_state(reuse.is_own_app)) && !reuse.has_route_retries;
                     if !(was_stale && may_resend && body.is_intact()) {
                         return Err(error);
                     }
@@ -355,18 +375,23 @@ impl ApplicationPool {
     async fn try_http2(
         &self,
         address: SocketAddr,
-        keepalive: Keepalive,
+        reuse: Reuse<'_>,
         body: &Replay,
         request: Request<Body>,
     ) -> Result<Response<Body>, AppError> {
         let asked = upgrade::is_upgrade(&request);
         let request = http2_form(request, self.is_over_tls());
-        let (sender, place) = match self.0.reserve_stream(address) {
+        let (sender, mut place) = match self.0.reserve_stream(address) {
             Some(shared) => shared,
             None if self.0.speaks_only(address, Version::HTTP_11) => return Err(AppError::Http1Only(address)),
-            None => self.open_http2(address, keepalive).await?,
+            None => self.open_http2(address, reuse.pooling.keepalive).await?,
         };
         let sent = match sender.send(request) {
+            Ok(exchange) if let Some(watched) = reuse.watched => {
+                let (sent, returned) = watched.await_response(Box::pin(async move { (exchange.await, place) })).await;
+                place = returned;
+                sent
+            }
             Ok(exchange) => exchange.await,
             Err(error) => Err(error),
         };
@@ -401,74 +426,11 @@ impl ApplicationPool {
     }
 }
 
-/// Checks that a response can be forwarded. `protocol` is the requested upgrade, with whether that is a CONNECT.
-fn check_response(
-    address: SocketAddr,
-    protocol: Option<&(Protocol, bool)>,
-    mut response: Response<Body>,
-) -> Result<Response<Body>, AppError> {
-    let refuse = |status, reason: String| Err(AppError::Response(address, status, reason));
-    let status = response.status();
-    let has_switched =
-        protocol.is_some_and(|(protocol, is_tunnel)| *is_tunnel || upgrade::has_switched(&response, protocol));
-    if status.is_informational() && !has_switched {
-        return refuse(StatusCode::BAD_GATEWAY, "switched to a protocol that it was not asked for".to_owned());
-    }
-    if check_framing(response.headers()).is_err() {
-        return refuse(StatusCode::BAD_GATEWAY, "uses a transfer coding other than chunked".to_owned());
-    }
-    // Repeated lengths were checked to be equal, and must not be forwarded as a list (RFC 9110 §8.6).
-    let lengths = response.headers().get_all(CONTENT_LENGTH);
-    if lengths.iter().count() > 1 || lengths.iter().any(|length| length.as_bytes().contains(&b',')) {
-        response.headers_mut().remove(CONTENT_LENGTH);
-    }
-    *response.version_mut() = Version::HTTP_11;
-    Ok(response)
-}
-
-/// Converts a request to HTTP/1.1 where HTTP/2 expresses it differently.
-fn http1_form(mut request: Request<Body>) -> Request<Body> {
-    if upgrade::is_upgrade(&request) {
-        upgrade::to_http1(&mut request);
-    }
-    // HTTP/1.1 needs the cookies in one field (RFC 9113 §8.2.3).
-    let mut cookies = request.headers().get_all(COOKIE).iter().map(HeaderValue::as_bytes);
-    if let (Some(first), Some(second)) = (cookies.next(), cookies.next()) {
-        let all: Vec<&[u8]> = [first, second].into_iter().chain(cookies).collect();
-        if let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..])) {
-            request.headers_mut().insert(COOKIE, joined);
-        }
-    }
-    if let Some(target) = request.uri().path_and_query().cloned() {
-        *request.uri_mut() = Uri::from(target);
-    }
-    *request.version_mut() = Version::HTTP_11;
-    request
-}
-
-/// Converts a request to HTTP/2: the scheme and the authority are in the target.
-fn http2_form(mut request: Request<Body>, is_over_tls: bool) -> Request<Body> {
-    let host = request.headers_mut().remove(HOST);
-    let authority = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
-    if is_tunnel(&request) {
-        request.extensions_mut().clear();
-        *request.uri_mut() = authority.map(Uri::from).unwrap_or_default();
-    } else if let Some(authority) = authority
-        && let Ok(target) = absolute(authority, request.uri().clone())
-    {
-        let mut parts = target.into_parts();
-        if is_over_tls {
-            parts.scheme = Some(Scheme::HTTPS);
-        }
-        *request.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
-    }
-    request
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use http::Method;
+    use http::header::HOST;
     use http_body_util::BodyExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;

@@ -43,6 +43,7 @@ use tokio::time::Instant;
 use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
 use crate::net::tcp::simulated_network;
+use crate::upstream::progress::ProgressTable;
 
 /// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
 /// of the federation's. At the limit, the state of idle services is dropped.
@@ -66,6 +67,8 @@ pub struct Balancer {
     place: Topology,
     metrics: Arc<Metrics>,
     pub(crate) comparisons: Arc<Comparisons>,
+    /// The progress of the instances that this data plane calls directly, for its own calls and those of its peers.
+    pub(crate) instances: Arc<ProgressTable>,
 }
 
 /// A subset of a service, a port of it, or both.
@@ -90,6 +93,7 @@ impl Balancer {
             place,
             metrics,
             comparisons,
+            instances: Arc::default(),
         }
     }
 
@@ -172,6 +176,7 @@ impl Balancer {
         };
         self.services.write().retain(|name, whole| is_kept(whole, view.services.contains_key(name)));
         self.parts.write().retain(|key, part| is_kept(part, has_part(view, key)));
+        self.instances.remove_unused(now);
 
         // Calls wait for the tables' locks, so those are not held while the destinations are visited.
         let mut names: BTreeSet<ServiceName> = self.services.read().keys().cloned().collect();

@@ -1,5 +1,7 @@
 //! The instances and callers of one scenario. An instance has a pool of workers and an unbounded queue, and does not
-//! notice that a caller has gone. Calls are POSTs or gRPC, and begin at random times whatever the answers do.
+//! notice that a caller has gone. Calls are POSTs, gRPC or TCP, and begin at random times whatever the answers do.
+
+mod instance;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,8 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::Request;
+use instance::Instance;
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::rules::http::{HttpRoute, Match, Parent, RouteAction, RouteBackend, RouteRule};
 use isthmus_model::service::{ConcurrencyLimit, ServiceSettings};
 use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::{BoundListener, ListenerRole};
@@ -21,8 +25,8 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::simulation::applications::read_head;
@@ -36,6 +40,10 @@ const PORT: u16 = 80;
 const STARTUP_TIME: Duration = Duration::from_secs(2);
 /// The interval at which the data planes' reports are read.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The cluster whose instances never deadlock.
+const STANDBY: u8 = 2;
+/// The time at which a deadlock ends.
+pub(super) const DEADLOCK_SECS: f64 = 30.0;
 
 /// The processes that have a sidecar. Callers without one use their gateways' forward proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +66,12 @@ pub(super) enum Work {
     Recurse,
     /// Likewise, but through the first caller's sidecar, as if another service called back.
     Cycle,
+    /// Like `Compute`, but during the deadlock the call waits for its end.
+    Deadlock,
+    /// Like `Compute`, but during the deadlock the call fails late.
+    FailLate,
+    /// The call is answered at once, and its path is that of a health check.
+    Health,
 }
 
 #[derive(Clone)]
@@ -71,6 +85,8 @@ pub(super) struct Load {
     pub(super) patience_secs: f64,
     pub(super) tries: u32,
     pub(super) work: Work,
+    /// Whether the calls are GETs.
+    pub(super) is_read: bool,
     /// The median time of a call that begins at a given time, and the deviation of its logarithm.
     pub(super) median_secs: fn(f64) -> f64,
     pub(super) sigma: f64,
@@ -89,6 +105,9 @@ pub(super) struct Scenario {
     pub(super) time_scale: f64,
     pub(super) sidecars: Sidecars,
     pub(super) is_grpc: bool,
+    /// Whether the port is declared as TCP. Each call has a connection of its own.
+    pub(super) is_tcp: bool,
+    pub(super) route_timeout: Option<Duration>,
     pub(super) limit: ConcurrencyLimit,
     pub(super) settings: [ServiceSettings; 3],
 }
@@ -104,6 +123,8 @@ pub(super) struct Results {
     pub(super) busy: f64,
     /// The number of calls that each cluster's instances got.
     pub(super) arrived: [usize; 3],
+    /// For each load, the times at which the first and the last call began that reached [`STANDBY`].
+    pub(super) at_standby: Vec<Option<Range<f64>>>,
     /// The most instances that the calls of one caller reached.
     pub(super) instances_per_caller: usize,
     /// The number of calls that instances got more often than their callers sent them.
@@ -143,7 +164,7 @@ impl Scenario {
         let service = json!({
             "endpoints": self.machines(cluster).map(endpoint).collect::<Vec<_>>(),
             "exported": true,
-            "ports": [{"port": PORT, "protocol": "http"}],
+            "ports": [{"port": PORT, "protocol": if self.is_tcp { "tcp" } else { "http" }}],
             "settings": self.settings[usize::from(cluster)],
             "concurrency_limit": self.limit,
         });
@@ -152,6 +173,14 @@ impl Scenario {
         if self.machines(cluster).next().is_some() {
             let service = serde_json::from_value(service).expect("a service");
             catalog.services.insert(SERVICE.parse().expect("valid"), service);
+        }
+        if let Some(timeout) = self.route_timeout {
+            let backend = RouteBackend::new(SERVICE.parse().expect("valid"), PORT, 1);
+            let parents = vec![Parent::Service { service: backend.service.clone(), port: Some(PORT) }];
+            let rule = RouteRule::new(vec![Match::default()], RouteAction::Forward(vec![backend]));
+            let rules = Arc::new([RouteRule { timeout: Some(timeout), ..rule }]);
+            let route = Arc::new(HttpRoute { parents, rules, ..HttpRoute::default() });
+            catalog.routes.insert(format!("HTTPRoute {SERVICE}").try_into().expect("valid"), route);
         }
         catalog
     }
@@ -277,6 +306,13 @@ impl Run {
         };
         let callers: BTreeSet<Host> = calls.iter().map(|call| call.caller).collect();
 
+        let at_standby = |load| {
+            let own = calls.iter().filter(|call| call.load == load);
+            let mut times = own.filter(|call| call.reached.iter().any(|at| at.0 == STANDBY)).map(|call| call.began_at);
+            let first = times.next()?;
+            Some(first..times.next_back().unwrap_or(first))
+        };
+
         let labels = ServiceLabels { service: SERVICE.into() };
         let running = self.federation.running();
         Results {
@@ -286,6 +322,7 @@ impl Run {
             busy: 100.0 * *self.busy_secs.lock() / worker_secs,
             arrived: [0, 1, 2]
                 .map(|cluster| calls.iter().flat_map(|call| &call.reached).filter(|at| at.0 == cluster).count()),
+            at_standby: (0..loads.len()).map(at_standby).collect(),
             instances_per_caller: callers.into_iter().map(reached_by).max().unwrap_or(0),
             duplicates: calls.iter().filter(|call| call.reached.len() > call.sent).count(),
             ejections: running
@@ -353,14 +390,22 @@ impl Run {
     fn call(&self, host: Host, number: usize, work: Work) -> BoxFuture<'_, io::Result<bool>> {
         Box::pin(async move {
             self.calls.lock()[number].sent += 1;
-            let path = format!("/{work:?}/{number}");
+            let path = format!("/{work:?}/{number}{}", if work == Work::Health { "/healthz" } else { "" });
             let stream = TcpStream::connect(host.at(OUTBOUND_PORT)).await?;
             if self.scenario.is_grpc {
                 return call_grpc(stream, &path).await.map_err(io::Error::other);
             }
 
             let mut stream = BufReader::with_capacity(1_024, stream);
-            let request = format!("POST {path} HTTP/1.1\r\nhost: {AUTHORITY}\r\ncontent-length: 4\r\n\r\n\r\n\r\n");
+            if self.scenario.is_tcp {
+                stream
+                    .write_all(format!("CONNECT {AUTHORITY} HTTP/1.1\r\nhost: {AUTHORITY}\r\n\r\n").as_bytes())
+                    .await?;
+                read_head(&mut stream).await?;
+            }
+            let load = self.calls.lock()[number].load;
+            let method = if self.scenario.loads[load].is_read { "GET" } else { "POST" };
+            let request = format!("{method} {path} HTTP/1.1\r\nhost: {AUTHORITY}\r\ncontent-length: 4\r\n\r\n\r\n\r\n");
             stream.write_all(request.as_bytes()).await?;
             let status = read_head(&mut stream).await?;
             if work == Work::Stream && status == "200" {
@@ -382,76 +427,4 @@ async fn call_grpc(stream: TcpStream, path: &str) -> Result<bool, h2::Error> {
 
     let trailers = response.await?.into_body().trailers().await?;
     Ok(trailers.is_some_and(|trailers| trailers["grpc-status"] == "0"))
-}
-
-#[derive(Clone)]
-struct Instance {
-    run: Arc<Run>,
-    host: Host,
-    workers: Arc<Semaphore>,
-}
-
-impl Instance {
-    async fn answer_http(self, stream: TcpStream) -> io::Result<()> {
-        let mut stream = BufReader::with_capacity(1_024, stream);
-        loop {
-            let path = read_head(&mut stream).await?;
-            stream.read_u32().await?;
-            let status = if self.work(&path).await { 200 } else { 500 };
-            let length = usize::from(path.starts_with("/Stream/"));
-            stream.write_all(format!("HTTP/1.1 {status} \r\ncontent-length: {length}\r\n\r\n").as_bytes()).await?;
-        }
-    }
-
-    async fn answer_grpc(self, stream: TcpStream) -> Result<(), h2::Error> {
-        let mut connection = h2::server::handshake(stream).await?;
-        while let Some((request, mut respond)) = connection.accept().await.transpose()? {
-            let instance = self.clone();
-            tokio::spawn(async move {
-                instance.work(request.uri().path()).await;
-                let response = Response::builder().header("content-type", "application/grpc").body(()).expect("valid");
-                let trailers = HeaderMap::from_iter([("grpc-status".parse().expect("valid"), HeaderValue::from(0))]);
-                respond.send_response(response, false)?.send_trailers(trailers)
-            });
-        }
-        Ok(())
-    }
-
-    /// Has the machine of the cluster's first caller make a call, and returns whether that has succeeded.
-    async fn call_back(&self, number: usize) -> bool {
-        let run = self.run.clone();
-        let caller = Host(self.host.0, FIRST_CLIENT);
-        let (sender, is_good) = oneshot::channel();
-        self.run.network.start(caller.ip(), |_| async move {
-            let _ = sender.send(run.call(caller, number, Work::Compute).await.unwrap_or(false));
-        });
-        is_good.await.unwrap_or(false)
-    }
-
-    /// Does the work that `path` names, and returns whether it has succeeded.
-    async fn work(&self, path: &str) -> bool {
-        let run = &self.run;
-        let (work, number) = path[1..].split_once('/').expect("two segments");
-        let number: usize = number.parse().expect("a number");
-        let work_secs = {
-            let call = &mut run.calls.lock()[number];
-            call.reached.push(self.host);
-            call.work_secs
-        };
-
-        match work {
-            "Recurse" => return run.call(self.host, number, Work::Compute).await.unwrap_or(false),
-            "Cycle" => return self.call_back(number).await,
-            "Poll" => sleep(run.duration(work_secs)).await,
-            "Compute" => {
-                let _worker = self.workers.acquire().await;
-                if run.scenario.measured.contains(&run.now()) {
-                    *run.busy_secs.lock() += work_secs;
-                }
-                sleep(run.duration(work_secs)).await;
-            }
-            _ => {}
-        }
-        true
-    }
 }

@@ -1,4 +1,5 @@
-//! Passes a request through its instance's [overload protection](crate::upstream::admission).
+//! Passes a request through its instance's [overload protection](crate::upstream::admission), and records the
+//! instance's [progress](crate::upstream::progress).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,8 +18,10 @@ use crate::observe::flow::grpc_status;
 use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, PeerSession, is_grpc};
 use crate::upstream::admission::{Entry, Permit};
 use crate::upstream::application::AppError;
-use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::attempts::RetrySafety;
+use crate::upstream::balance::hangs::{CallKind, request_profile};
 use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
+use crate::upstream::progress::WatchedRequest;
 
 /// The paths of gRPC's health protocol.
 const GRPC_HEALTH_PATHS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
@@ -124,7 +127,22 @@ impl<'a> ProtectedCall<'a> {
             Entry::Queued(mut queued) => Some(queued.wait().await.ok_or(Overloaded { address, has_waited: true })?),
             Entry::Refused => return Err(Overloaded { address, has_waited: false }),
         };
-        Ok(AdmittedRequest { permit, outgoing })
+        Ok(AdmittedRequest { permit, watched: self.watch(plane, address, outgoing), outgoing })
+    }
+
+    /// Begins to watch a request whose completion may keep a standby closed.
+    fn watch(
+        &self,
+        plane: &DataPlane,
+        address: SocketAddr,
+        outgoing: &UpstreamRequest<'_>,
+    ) -> Option<Box<WatchedRequest>> {
+        if !self.service.options.may_have_standby || self.is_health_check(outgoing) {
+            return None;
+        }
+        let is_write = outgoing.retry_safety() != RetrySafety::Safe;
+        let call = request_profile(outgoing.head.method(), outgoing.head.uri(), is_write)?;
+        Some(Box::new(WatchedRequest::new(plane.balancer().instances.for_instance(address), call)))
     }
 
     /// Returns the properties that a limiter needs at rest.
@@ -206,12 +224,22 @@ fn body_len(outgoing: &UpstreamRequest<'_>) -> Option<u64> {
 /// A request that its instance may get. A drop before [`finish`](Self::finish) means that the caller has given up.
 pub(super) struct AdmittedRequest<'a> {
     permit: Option<Permit>,
+    watched: Option<Box<WatchedRequest>>,
     outgoing: &'a UpstreamRequest<'a>,
 }
 
 impl AdmittedRequest<'_> {
+    pub(super) fn watched(&self) -> Option<&WatchedRequest> {
+        self.watched.as_deref()
+    }
+
     /// Releases the request's slot with the result of sending it.
     pub(super) fn finish(mut self, result: &Result<Response<Body>, AppError>) {
+        if let Some(watched) = self.watched.take()
+            && let Ok(response) = result
+        {
+            watched.record_response(response);
+        }
         if let Some(mut permit) = self.permit.take() {
             permit.ending = result.as_ref().map_or(Ending::Inconclusive, |response| self.ending(response));
         }
@@ -238,8 +266,16 @@ impl AdmittedRequest<'_> {
 impl Drop for AdmittedRequest<'_> {
     fn drop(&mut self) {
         let body = &self.outgoing.body;
-        if let Some(permit) = self.permit.as_mut().filter(|_| !body.upload().is_open() && !body.has_client_failed()) {
+        let is_finished = self.permit.is_none() && self.watched.is_none();
+        if is_finished || body.upload().is_open() || body.has_client_failed() {
+            return;
+        }
+
+        if let Some(permit) = &mut self.permit {
             permit.ending = Ending::Abandoned;
+        }
+        if let Some(watched) = self.watched.take() {
+            watched.abandon();
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::http::{Body, reply};
 use crate::observe::pairs::{CallProtocol, CalledDestination, Pair};
 use crate::pipeline::authorize::{DirectCall, DirectWatch};
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
-use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
+use crate::upstream::application::{AppError, ApplicationPool, PoolSettings, Reuse};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety, SessionFailure};
 use crate::upstream::balance::circuit_breaker::ResourceKind;
@@ -137,6 +137,7 @@ impl Attempt<'_> {
             let call = ProtectedCall::outbound(&destination.service, outgoing.client_address, waiting.state.pick.rank);
             let admitted = call.admit(plane, address, outgoing).await.map_err(AttemptFailure::busy)?;
             let reuse = outgoing.reuse_conditions(PoolSettings::from_policy(policy), false);
+            let reuse = Reuse { watched: admitted.watched(), ..reuse };
             let sent = tokio::select! {
                 biased;
                 sent = applications.send(address, *is_http2, reuse, body, &request) => sent,

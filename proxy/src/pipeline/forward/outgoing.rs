@@ -163,7 +163,14 @@ impl<'a> UpstreamRequest<'a> {
         let survives_reset =
             self.retry_safety().may_repeat(if is_own_app { Delivery::Ended } else { Delivery::Unknown });
         let is_repeatable = survives_reset && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
-        Reuse { private: self.private, pooling, is_repeatable, has_route_retries: self.is_counted, is_own_app }
+        Reuse {
+            private: self.private,
+            pooling,
+            is_repeatable,
+            has_route_retries: self.is_counted,
+            is_own_app,
+            watched: None,
+        }
     }
 
     /// Returns how safe it is to send the request twice. An upgrade in any form is treated as a GET, unless it carries

@@ -1,19 +1,25 @@
-//! Reports to the balancer whether the server responds on a TCP connection, or either side closes it first.
+//! Reports to the balancer whether the server responds on a TCP connection, or either side closes it first. On the
+//! landing side, records the server's answers as its [progress](crate::upstream::progress).
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use crate::net::socket::ByteStream;
+use crate::net::socket::{BoxedStream, ByteStream};
 use crate::net::tcp::TcpStream;
+use crate::pipeline::context::{Connection, ConnectionScope};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::hangs::{CONNECTION_PROFILE, CallKind};
 use crate::upstream::balance::outcome::AttemptOutcome;
+use crate::upstream::progress::InstanceProgress;
 use crate::upstream::session::SessionLiveness;
 
 /// The minimum wait after which a client's close is recorded as an abandoned call. A client that closes sooner is
@@ -28,9 +34,12 @@ pub(super) struct WatchedClient<'a, S> {
     client: S,
     /// The picked destination, until the server sends its first bytes.
     unanswered: Option<&'a Pick>,
+    /// The picked destination, if each of its answers counts as progress.
+    watched: Option<&'a Pick>,
     /// The session that carries the connection, if any does.
     session: Option<&'a SessionLiveness>,
     kind: CallKind,
+    /// Whether the client has sent bytes since the server's last ones.
     has_sent: bool,
     has_ended: bool,
     /// When the client began to wait for a response. `None` for an unused connection in a client's pool.
@@ -41,7 +50,8 @@ impl<'a, S> WatchedClient<'a, S> {
     pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a SessionLiveness>, port: u16) -> Self {
         let kind = CallKind::from_call(port, None);
         let waits_since = pick.expects_greeting(kind).then(Instant::now);
-        Self { client, unanswered: Some(pick), session, kind, has_sent: false, has_ended: false, waits_since }
+        let watched = pick.is_watched().then_some(pick);
+        Self { client, unanswered: Some(pick), watched, session, kind, has_sent: false, has_ended: false, waits_since }
     }
 
     /// Records the attempt's outcome when the server ends the connection while the client still awaits its first bytes.
@@ -53,8 +63,14 @@ impl<'a, S> WatchedClient<'a, S> {
     }
 
     fn record_answer(&mut self) {
-        let Some(pick) = self.unanswered.take() else { return };
-        if !self.has_sent {
+        let has_sent = std::mem::take(&mut self.has_sent);
+        let Some(pick) = self.unanswered.take() else {
+            if let Some(pick) = self.watched.filter(|_| has_sent) {
+                pick.record_progress();
+            }
+            return;
+        };
+        if !has_sent {
             pick.record_greeting(self.kind);
         }
         let now = Instant::now();
@@ -77,11 +93,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
+        self.has_sent |= buf.filled().len() > before;
         let Some(pick) = self.unanswered else { return Poll::Ready(read) };
         let now = Instant::now();
         self.has_ended = buf.filled().len() == before;
         if !self.has_ended {
-            self.has_sent = true;
             self.waits_since = Some(now);
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= ABANDONED_WAIT_MIN) {
             pick.record_ending_since(since, AttemptOutcome::for_abandoned_call(self.kind, since, self.session), now);
@@ -110,7 +126,76 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(pick) = self.unanswered.filter(|_| self.has_sent && self.has_ended) {
+            pick.record_silent_end();
+        }
         self.record_unanswered(AttemptOutcome::Closed);
         Pin::new(&mut self.client).poll_shutdown(cx)
+    }
+}
+
+/// Returns the record of the instance at `address`, if a standby of the session's service may depend on it.
+pub(super) fn instance_progress(connection: &Connection, address: SocketAddr) -> Option<Arc<InstanceProgress>> {
+    let ConnectionScope::Session(session, _) = &connection.scope else { return None };
+    let plane = &connection.plane;
+    let is_watched = plane.view().services.get(&session.service)?.options.may_have_standby;
+    is_watched.then(|| plane.balancer().instances.for_instance(address))
+}
+
+/// Returns a stream to a server that records the server's answers in `progress`, if there is any.
+pub(super) fn watch_server(server: BoxedStream, progress: Option<Arc<InstanceProgress>>) -> BoxedStream {
+    match progress {
+        Some(progress) => Box::new(WatchedServer { server, progress, owes_answer: true }),
+        None => server,
+    }
+}
+
+/// A server's stream. Its first bytes are an answer, and so are those that follow bytes of the client. A client that
+/// gives up closes only its own direction, so late answers arrive without a witness.
+struct WatchedServer {
+    server: BoxedStream,
+    progress: Arc<InstanceProgress>,
+    owes_answer: bool,
+}
+
+impl WatchedServer {
+    fn record_read(&mut self, len: usize) {
+        if len > 0 && std::mem::take(&mut self.owes_answer) {
+            self.progress.record_success(CONNECTION_PROFILE, Instant::now());
+        }
+    }
+}
+
+impl ByteStream for WatchedServer {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.server.socket()
+    }
+
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, len_max: usize) -> Poll<io::Result<Bytes>> {
+        let chunk = ready!(self.server.poll_read_chunk(cx, len_max))?;
+        self.record_read(chunk.len());
+        Poll::Ready(Ok(chunk))
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.server.poll_reset(cx)
+    }
+}
+
+impl AsyncRead for WatchedServer {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.server).poll_read(cx, buf))?;
+        self.record_read(buf.filled().len() - before);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for WatchedServer {
+    delegate_write!(server: poll_flush, poll_shutdown);
+
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.owes_answer |= !buf.is_empty();
+        Pin::new(&mut self.server).poll_write(cx, buf)
     }
 }

@@ -152,6 +152,7 @@ impl<'a> Attempts<'a> {
             self.rank_attempt(&mut pick);
             if !self.call.is_dry_run {
                 pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
+                pick.hang_watch = self.destinations.hang_watch(&self.call, self.engine.rules.safety);
                 self.destinations.report_call(pick.key());
             }
 

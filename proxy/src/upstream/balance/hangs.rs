@@ -3,10 +3,14 @@
 //! Clients abandon calls in both cases, so abandoned calls only make a destination suspect. One call of the same kind
 //! then goes to another destination as a probe. If the probe is answered sooner than the clients gave up, the suspect
 //! is ejected.
+//!
+//! That ejection opens no standby, because a busy destination is slower than others too. A standby needs the stronger
+//! evidence of [`isthmus_model::decision::progress`].
 
 use std::time::Duration;
 
 use http::{Method, Uri};
+use isthmus_model::decision::progress::CallProfile;
 use tokio::time::Instant;
 
 /// A destination is suspected of hanging after this many abandoned calls, if it has sent no response for
@@ -23,6 +27,36 @@ const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// For this long after its last abandoned call, a destination receives no probes, because it would respond no sooner
 /// than the suspect.
 const PROBE_TARGET_COOLDOWN: Duration = Duration::from_secs(30);
+
+/// The last segments of the paths that are taken for health checks, whoever sends them.
+const HEALTH_CHECK_NAMES: [&str; 11] = [
+    "health",
+    "healthz",
+    "healthcheck",
+    "live",
+    "livez",
+    "liveness",
+    "ready",
+    "readyz",
+    "readiness",
+    "ping",
+    "metrics",
+];
+/// The beginning of the paths of gRPC's health protocol.
+const GRPC_HEALTH_PREFIX: &str = "/grpc.health.";
+
+/// The profile of every TCP connection.
+pub(crate) const CONNECTION_PROFILE: CallProfile = CallProfile { kind: 0, is_write: true };
+
+/// Returns the profile of a request, which is the same at both of its proxies. `None` for a health check: a deadlocked
+/// application may still answer those.
+pub(crate) fn request_profile(method: &Method, uri: &Uri, is_write: bool) -> Option<CallProfile> {
+    let path = uri.path().trim_end_matches('/');
+    let name = path.rsplit('/').next().unwrap_or_default();
+    let is_health_check =
+        path.starts_with(GRPC_HEALTH_PREFIX) || HEALTH_CHECK_NAMES.iter().any(|known| name.eq_ignore_ascii_case(known));
+    (!is_health_check).then(|| CallProfile { kind: CallKind::from_call(0, Some((method, uri))).number(), is_write })
+}
 
 /// One of 64 hash buckets of similar calls, so that fast calls are not compared with long polls to the same service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +172,14 @@ mod tests {
         for other in [kind("POST", "/messages?wait=30"), kind("GET", "/messages"), kind("GET", "/health?wait=30")] {
             assert_ne!(kind("GET", "/messages?wait=30"), other);
         }
+    }
+
+    #[test]
+    fn health_checks_have_no_profile() {
+        let has_profile = |path: &str| request_profile(&Method::POST, &path.parse().expect("valid"), true).is_some();
+        let checks = ["/healthz", "/actuator/health/?full", "/shop.Orders/Ping", "/grpc.health.v1.Health/Check"];
+        assert!(!checks.into_iter().any(has_profile));
+        assert!(["/", "/orders", "/health/records"].into_iter().all(has_profile));
     }
 
     #[test]

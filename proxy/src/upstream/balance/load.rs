@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::decision::progress::ProgressRecord;
 use isthmus_model::rules::traffic::Warmup;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -120,6 +121,14 @@ struct ErrorEvidence {
     fails_new_calls: bool,
 }
 
+/// A caller's knowledge of whether an upstream completes calls.
+#[derive(Debug, Default)]
+pub(super) struct UpstreamProgress {
+    pub(super) record: ProgressRecord,
+    /// Whether a task asks the upstream's proxy for reports.
+    pub(super) is_inquiring: bool,
+}
+
 /// One upstream of one service, shared by all requests to it.
 #[derive(Debug)]
 pub(super) struct UpstreamState {
@@ -137,6 +146,8 @@ pub(super) struct UpstreamState {
     /// Whether `record` has failures. If not, its lock is not taken.
     has_failures: AtomicBool,
     record: Mutex<OutlierRecord>,
+    /// Set only beside a standby. Its lock is taken before that of `record`.
+    progress: Mutex<Option<Box<UpstreamProgress>>>,
     /// Whether the slow start that began at `arrived` may still be running.
     is_new: AtomicBool,
     arrived: Mutex<Option<Instant>>,
@@ -158,6 +169,7 @@ impl UpstreamState {
             evidence: Mutex::default(),
             has_failures: AtomicBool::new(false),
             record: Mutex::default(),
+            progress: Mutex::default(),
             is_new: AtomicBool::new(false),
             arrived: Mutex::default(),
             is_gateway: AtomicBool::new(false),
@@ -301,6 +313,15 @@ impl UpstreamState {
         let result = change(&mut record);
         self.has_failures.store(!record.is_clean(), Ordering::Release);
         result
+    }
+
+    /// Changes the record of progress. `change` gets `now` as that record counts time.
+    pub(super) fn update_progress<T>(
+        &self,
+        now: Instant,
+        change: impl FnOnce(&mut UpstreamProgress, Duration) -> T,
+    ) -> T {
+        change(self.progress.lock().get_or_insert_default(), now.saturating_duration_since(self.latency.since))
     }
 
     /// Whether failures are on record.

@@ -2,6 +2,7 @@
 
 mod affinity;
 mod ejection;
+pub(super) mod hang_watch;
 mod pick;
 mod plan_cache;
 mod regular;

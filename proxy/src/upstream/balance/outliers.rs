@@ -13,6 +13,9 @@
 //! | healthy | another destination answers calls that are abandoned here ([`hangs`](super::hangs)) | ejected for 10 s at least |
 //! | on trial after that | the call is abandoned | ejected, twice as long as the last time |
 //! | ejected for that | response | healthy |
+//! | any | beside a standby, it is found to complete no calls | hung: as after a probe, but no response readmits it |
+//! | hung, on trial | a response, as to a health check | on trial: the next request |
+//! | hung | it is found to complete calls | healthy |
 //!
 //! Other results that arrive during an ejection belong to earlier requests, and change nothing. All destinations can be
 //! ejected at once: the plan then ignores ejections.
@@ -92,6 +95,8 @@ pub struct OutlierRecord {
     abandoned_calls: Option<AbandonedCalls>,
     /// The latency of the probe at another destination. Set only if this destination was ejected for hanging.
     probe_latency: Option<Duration>,
+    /// Whether the destination's progress record says that it hangs. Only that record readmits it.
+    is_hung: bool,
 }
 
 impl OutlierRecord {
@@ -111,7 +116,7 @@ impl OutlierRecord {
     pub(super) fn is_out_for_its_answers(&self, errors_count: bool, now: Instant) -> bool {
         matches!(self.state, OutlierState::Ejected { .. } | OutlierState::Trial { .. })
             && self.last_ejection_end.is_some_and(|end| now < end + EJECTION_EVIDENCE_TTL)
-            && (self.probe_latency.is_some() || (errors_count && self.is_ejected_for_errors))
+            && (self.is_hung || (errors_count && self.is_ejected_for_errors))
     }
 
     /// Readmits the destination, unless it was ejected for errors or for hanging.
@@ -161,6 +166,7 @@ impl OutlierRecord {
     pub fn record_response_start(&mut self) -> bool {
         self.abandoned_calls = None;
         match self.state {
+            _ if self.is_hung => return false,
             OutlierState::Ejected { .. } if self.probe_latency.is_some() => *self = Self::default(),
             OutlierState::Trial { .. } => {
                 self.state = OutlierState::Probation;
@@ -235,6 +241,21 @@ impl OutlierRecord {
         Some(self.eject(policy, now))
     }
 
+    /// Ejects a destination that completes no calls, and returns the ejection's duration. Each abandoned trial repeats
+    /// the ejection.
+    pub(super) fn eject_as_hung(&mut self, policy: &OutlierDetection, now: Instant) -> Duration {
+        self.is_hung = true;
+        self.probe_latency = Some(Duration::ZERO);
+        self.eject(policy, now)
+    }
+
+    /// Lets the next request be the trial of a hung destination.
+    pub(super) fn pass_trial_on_if_hung(&mut self, now: Instant) {
+        if self.is_hung {
+            self.pass_trial_on(now);
+        }
+    }
+
     /// Records a failure. Returns the duration of the resulting ejection, if any. `is_exempt` keeps a healthy
     /// destination from being ejected.
     pub fn record_failure(
@@ -270,7 +291,7 @@ impl OutlierRecord {
             OutlierState::Trial { .. } | OutlierState::Probation => {}
         }
 
-        self.probe_latency = None;
+        self.probe_latency = self.probe_latency.filter(|_| self.is_hung);
         self.is_ejected_for_errors = !failure.is_certain();
         Some(self.eject(policy, now))
     }

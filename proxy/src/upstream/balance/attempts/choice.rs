@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::{ATTEMPTS_MAX, AttemptFailure};
-use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::hangs::{CallKind, request_profile};
 use crate::upstream::balance::locality::standby::StandbyGate;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{PendingSession, RequiredAnswer, SessionPool, SessionReadiness, SessionTarget};
@@ -141,7 +141,7 @@ impl Destinations<'_> {
 
 impl OpenDestinations<'_> {
     pub(super) fn pick_first(&self, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
-        let Destinations { traffic, port, .. } = self.all;
+        let Destinations { balancer, traffic, port, .. } = self.all;
         let restricted = self.gate.as_ref().map(|_| self.current_service());
         let service = restricted.as_ref().unwrap_or(self.all.service);
         if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_by_key(service, port, key, now)) {
@@ -152,11 +152,15 @@ impl OpenDestinations<'_> {
         let pick = by_affinity.or_else(|| self.pick_from(service, &TriedDestinations::default(), now))?;
 
         let kind = || CallKind::from_call(port, call.request);
-        if call.is_dry_run || !pick.wants_probe(kind, now) {
+        if call.is_dry_run {
             return Some(pick);
         }
-        let probe = self.pick_hang_probe(service, &pick, kind(), now);
-        Some(probe.unwrap_or(pick))
+        if pick.wants_probe(kind, now)
+            && let Some(probe) = traffic.pick_probe(service, port, kind(), &pick, balancer.random(), now)
+        {
+            return Some(probe);
+        }
+        Some(self.pick_probe_at_standby(call, &pick, now).unwrap_or(pick))
     }
 
     fn pick_by_affinity(&self, service: &Arc<Service>, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
@@ -173,14 +177,18 @@ impl OpenDestinations<'_> {
         }
     }
 
-    /// Picks the destination that tests whether `suspect` hangs: an open one, or else a standby.
-    fn pick_hang_probe(&self, service: &Arc<Service>, suspect: &Pick, kind: CallKind, now: Instant) -> Option<Pick> {
+    /// Picks a standby for a read, if `suspect` completes no calls and such reads may be long polls. A write never tests
+    /// a standby.
+    fn pick_probe_at_standby(&self, call: &BalancerContext<'_>, suspect: &Pick, now: Instant) -> Option<Pick> {
         let Destinations { balancer, traffic, port, .. } = self.all;
-        if let Some(probe) = traffic.pick_probe(service, port, kind, suspect, balancer.random(), now) {
-            return Some(probe);
+        let gate = self.gate.as_ref()?;
+        let (method, uri) = call.request.filter(|(method, _)| method.is_safe())?;
+        let read = request_profile(method, uri, false)?;
+        if !suspect.target().update_progress(now, |progress, elapsed| progress.record.take_probe_turn(read, elapsed)) {
+            return None;
         }
 
-        let gate = self.gate.as_ref()?;
+        let kind = CallKind::from_call(port, call.request);
         let with_standby = gate.open_for_hang_probe(&self.all.current_service());
         let probe = traffic.pick_probe(&with_standby.service, port, kind, suspect, balancer.random(), now)?;
         gate.report_call(&with_standby, probe.key());

@@ -9,9 +9,11 @@ use isthmus_model::decision::plan::standby::{decide_standby, has_standby, standb
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant, sleep};
 
-use super::choice::{Destinations, OpenDestinations};
-use super::{AttemptFailure, Delivery};
+use super::choice::{BalancerContext, Destinations, OpenDestinations};
+use super::{AttemptFailure, Delivery, RetrySafety};
 use crate::upstream::balance::Pick;
+use crate::upstream::balance::hangs::{CONNECTION_PROFILE, CallKind, request_profile};
+use crate::upstream::balance::locality::hang_watch::HangWatch;
 use crate::upstream::balance::locality::standby::{OpenClusters, StandbyGate, UnansweredAttempt};
 
 /// How often a waiting call looks for a new decision or view.
@@ -64,6 +66,26 @@ impl<'a> OpenDestinations<'a> {
             }
             self.record_stall(stalled, Instant::now());
         }
+    }
+
+    /// Returns the context with which an attempt records its destination's progress, if a standby depends on that.
+    pub(super) fn hang_watch(&self, call: &BalancerContext<'_>, safety: RetrySafety) -> Option<Box<HangWatch>> {
+        self.gate.as_ref()?;
+        let Destinations { balancer, traffic, sessions, site, service, port, .. } = self.all;
+        let profile = match call.request {
+            Some((method, uri)) => request_profile(method, uri, safety != RetrySafety::Safe),
+            None => Some(CONNECTION_PROFILE),
+        };
+        Some(Box::new(HangWatch {
+            call: profile,
+            kind: CallKind::from_call(port, call.request),
+            traffic: traffic.clone(),
+            service: service.clone(),
+            port,
+            sessions: sessions.clone(),
+            site: site.clone(),
+            instances: balancer.instances.clone(),
+        }))
     }
 
     pub(super) fn report_call(&self, key: &UpstreamKey) {

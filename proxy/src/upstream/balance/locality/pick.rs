@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use isthmus_model::decision::comparison::CallOutcome;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::progress::{CallProfile, ProgressRecord};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use tokio::time::Instant;
 
 use super::PortBalancer;
 use super::ejection::EjectionLimit;
+use super::hang_watch::HangWatch;
 use crate::http::fields::RequestRank;
 use crate::upstream::balance::candidates::{Candidate, ComparedGroup};
 use crate::upstream::balance::circuit_breaker::{BreakerOverflow, BreakerPermit, ResourceKind};
@@ -27,6 +29,8 @@ pub(super) const DEAD_RESET_THRESHOLD: u64 = 6;
 /// A response that lasts longer than this many seconds is treated as a stream, for which ending with an error is
 /// normal.
 const STREAM_SECS_MIN: f64 = 5.0;
+/// gRPC's DEADLINE_EXCEEDED. The server's timer for the caller's deadline may fire before the caller's own.
+const DEADLINE_EXCEEDED: AttemptOutcome = AttemptOutcome::Grpc(4);
 
 /// A destination chosen for one attempt. It counts as load there until it is dropped.
 #[derive(Debug)]
@@ -55,6 +59,8 @@ pub struct Pick {
     has_response: bool,
     /// The destination that is suspected of hanging, if this attempt was diverted from it as a probe.
     pub(super) suspect: Option<Arc<UpstreamState>>,
+    /// Set if the service has a standby.
+    pub(in crate::upstream::balance) hang_watch: Option<Box<HangWatch>>,
 }
 
 impl Pick {
@@ -82,6 +88,7 @@ impl Pick {
             is_timed: true,
             has_response: false,
             suspect: None,
+            hang_watch: None,
         }
     }
 
@@ -128,6 +135,7 @@ impl Pick {
     /// Records the start of a response that has not failed so far. Call [`record_ending`](Self::record_ending) when it
     /// ends.
     pub(crate) fn record_response_start(&mut self, now: Instant) {
+        self.record_progress();
         self.record_alive_with_latency(OutlierRecord::record_response_start, now);
         self.eject_suspect_if_hung(now);
 
@@ -160,9 +168,34 @@ impl Pick {
     /// Records a successful response: updates the latency, and readmits an ejected destination whose recovery this
     /// attempt tested.
     pub fn record_success(&self, now: Instant) {
+        if !self.has_response {
+            self.record_progress();
+        }
         self.record_alive_with_latency(OutlierRecord::record_success, now);
         self.target().record_served(true, now);
         self.eject_suspect_if_hung(now);
+    }
+
+    /// Whether the destination's progress is recorded.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.hang_watch.is_some()
+    }
+
+    /// Records a successful answer for the decision about a standby. A TCP connection can have many.
+    pub(crate) fn record_progress(&self) {
+        self.update_progress(self.target(), ProgressRecord::record_success);
+        self.release_trial_if_hung();
+    }
+
+    /// Records that a TCP server has closed in order, without ever sending a byte.
+    pub(crate) fn record_silent_end(&self) {
+        self.update_progress(self.target(), |record, call, _| record.record_silent_end(call));
+    }
+
+    fn update_progress(&self, target: &UpstreamState, change: impl FnOnce(&mut ProgressRecord, CallProfile, Duration)) {
+        if let Some(watch) = &self.hang_watch {
+            watch.record(target, change);
+        }
     }
 
     fn record_alive_with_latency(&self, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
@@ -177,6 +210,13 @@ impl Pick {
             self.readmit_if(gateway, OutlierRecord::record_success, now);
         }
         self.readmit_if(self.target(), change, now);
+    }
+
+    /// Lets the next call test a hung destination, because the answer to this one has not shown its recovery.
+    fn release_trial_if_hung(&self) {
+        if self.is_watched() && self.target().has_failures() {
+            self.target().update_record(|record| record.pass_trial_on_if_hung(Instant::now()));
+        }
     }
 
     /// Applies `change` to the target's outlier record. If it returns true, begins a slow start, invalidates the plans,
@@ -195,6 +235,9 @@ impl Pick {
 
     fn eject_suspect_if_hung(&self, now: Instant) {
         if let Some(suspect) = &self.suspect {
+            self.update_progress(suspect, |record, call, _| {
+                record.record_answer_elsewhere(call, self.time_waited(now))
+            });
             self.update_outlier_record(suspect, &"it hangs", |record| {
                 record.record_probe(self.time_waited(now), &self.policy.outliers, now)
             });
@@ -236,21 +279,55 @@ impl Pick {
             self.record_in_comparison(since, outcome, now);
         }
 
+        let is_late = ending == AttemptOutcome::TimedOut || (ending == DEADLINE_EXCEEDED && !self.has_response);
+        if let Some(watch) = self.hang_watch.as_deref().filter(|_| is_late) {
+            return self.record_late_beside_standby(watch, ending, now);
+        }
+
         match ending.health_outcome() {
             HealthOutcome::Healthy => self.record_success(now),
             // Ignore the latency: a refusal is fast even for calls that would otherwise wait.
             HealthOutcome::Declined => {
                 self.record_alive(OutlierRecord::record_success, now);
+                self.release_trial_if_hung();
                 self.target().record_served(false, now);
             }
             HealthOutcome::Overloaded => {
+                self.update_progress(self.target(), |record, _, _| record.record_overload());
                 self.record_alive(OutlierRecord::record_response_start, now);
                 self.target().record_overload(now);
             }
             HealthOutcome::Failed(failure) => self.record_failure(failure, now),
-            HealthOutcome::Unanswered(kind) => self.record_abandoned(kind, now),
+            HealthOutcome::Unanswered(kind) => {
+                self.record_no_progress(now - since, false);
+                self.record_abandoned(kind, now);
+            }
             HealthOutcome::Unknown => {}
         }
+    }
+
+    /// Records a timeout or a missed gRPC deadline. A busy instance has those too, so they count as abandoned calls and
+    /// not as errors, which would open the standby. They still eject by a stated `outlierDetection`.
+    fn record_late_beside_standby(&self, watch: &HangWatch, ending: AttemptOutcome, now: Instant) {
+        self.record_no_progress(self.time_waited(now), ending == AttemptOutcome::TimedOut);
+        match ending.health_outcome() {
+            HealthOutcome::Failed(failure) if self.ejection_limit != EjectionLimit::OnlyDead => {
+                self.eject_for_failure(failure, now);
+            }
+            _ => self.record_abandoned(watch.kind, now),
+        }
+    }
+
+    fn record_no_progress(&self, waited: Duration, is_timeout: bool) {
+        let Some(watch) = &self.hang_watch else { return };
+        watch.record(self.target(), |record, call, now| {
+            if is_timeout {
+                record.record_timeout(call, waited, now);
+            } else {
+                record.record_abandoned(call, waited, now);
+            }
+        });
+        watch.inquire_if_suspect(self.target(), &self.destination);
     }
 
     /// Returns the sample for the comparison of clusters. A stream counts as answered, however it ends.
@@ -290,12 +367,16 @@ impl Pick {
 
     /// Records a failure, which may eject the destination or its gateway.
     pub fn record_failure(&self, failure: FailureKind, now: Instant) {
-        let policy = &self.policy.outliers;
         if !failure.is_certain() {
             self.target().record_served(false, now);
             self.record_standby_evidence(failure, now);
         }
+        self.eject_for_failure(failure, now);
+    }
 
+    /// Counts a failure towards an ejection.
+    fn eject_for_failure(&self, failure: FailureKind, now: Instant) {
+        let policy = &self.policy.outliers;
         let is_exempt = !failure.is_certain() && !self.may_eject_for(failure, now);
         self.update_outlier_record(self.blamed_target(failure), &failure, |record| {
             record.record_failure(failure, policy, is_exempt, now)
