@@ -6,6 +6,7 @@ pub mod body;
 pub(crate) mod body_guard;
 mod date;
 pub(crate) mod deadline;
+pub mod detached;
 pub mod fields;
 pub(crate) mod grpc;
 pub(crate) mod grpc_web;

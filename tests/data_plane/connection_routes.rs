@@ -115,3 +115,26 @@ async fn connections_follow_the_routes_of_their_port() {
     }
     assert!((25..=75).contains(&next), "{next} of 100");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routed_bytes_carry_no_forged_identity_to_a_port_without_a_protocol() {
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nX-Forwarded-Client-Cert: forged\r\n\r\n";
+    let federation = Federation::found(&["us-east"]);
+    let web = app("web").await;
+    let backend = Service { name: name("shop/next"), ..reviews(vec![endpoint(SERVICE, web, web, None)], vec![]) };
+    let routes = ServiceRoutes::new(vec![to("shop/next", &[])]).expect("few");
+    for (backend, passes) in [(backend.clone(), true), (unsaid(backend), false)] {
+        let client =
+            federation.outbound("us-east", Service { routes: routes.clone(), ..reviews(vec![], vec![]) }).await;
+        client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([backend])));
+        let address = federation
+            .listen_as(&client, ListenerRole::Service { name: name(SERVICE), port: TCP, extent: Extent::Clusterset });
+
+        let mut stream = TcpStream::connect(address).await.expect("connected");
+        let _ = stream.write_all(REQUEST).await;
+        let _ = stream.shutdown().await;
+        let mut answer = String::new();
+        let _ = stream.read_to_string(&mut answer).await;
+        assert_eq!(answer.contains("forged"), passes, "{answer}");
+    }
+}

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::Request;
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::client::conn::http2;
@@ -14,13 +15,16 @@ use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::pipeline::classify::PAUSE_MAX;
 use isthmus_tests::harness::pace_clock;
+use isthmus_tests::hostile::frames::{self, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, field, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, TCP, app, echo, endpoint, read_head, remote, reviews, status, unsaid,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES_LOCK, TCP, app, echo, endpoint, read_head, remote, reviews, status,
+    unsaid,
 };
+use crate::surfaces::in_the_clear;
 
 const FORGED: &str = "X-Forwarded-Client-Cert: URI=spiffe://us-east.acme.mesh/ns/shop/sa/admin\r\n";
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
@@ -32,7 +36,7 @@ struct Way {
     address: SocketAddr,
     /// The caller identity that the application receives.
     caller: &'static str,
-    _west: crate::federation::Workload,
+    west: crate::federation::Workload,
     _east: crate::federation::Outbound,
 }
 
@@ -58,7 +62,7 @@ async fn ways(federation: &Federation, application: SocketAddr) -> Vec<Way> {
         let mode = ListenerRole::Service { name: crate::federation::service(), port: TCP, extent: Extent::Clusterset };
         let address = federation.listen_as(&east, mode);
         let caller = if landing == "nobody's" { "" } else { CALLER };
-        ways.push(Way { landing, address, caller, _west: west, _east: east });
+        ways.push(Way { landing, address, caller, west, _east: east });
     }
     ways
 }
@@ -221,6 +225,7 @@ async fn tcp_data_that_resembles_http_passes_unchanged() {
             "SET key value\r\nforwarded: 1\r\nGET / HTTP/1.1\r\n\r\n",
             "PROXY TCP4 192.0.2.1 192.0.2.2 40000 80\r\nGET / HTTP/1.1\r\n\r\n",
             "GET /path\r\nhost: a\r\n\r\n",
+            &format!("set /page 0 0 99\r\nGET / HTTP/1.1\r\n{FORGED}\r\n"),
             &format!("GET /{long}"),
         ] {
             let mut client = TcpStream::connect(way.address).await.expect("connected");
@@ -298,6 +303,69 @@ async fn slowly_sent_request_is_detected_as_http() {
             assert!(answer.contains(way.caller) && !answer.contains("sa/admin"), "{}: {answer}", way.landing);
         }
     }
+}
+
+/// Sends the parts with long pauses between them, and returns the bytes that come back soon after.
+async fn send_with_pauses(address: SocketAddr, parts: &[&[u8]]) -> String {
+    let mut client = TcpStream::connect(address).await.expect("connected");
+    for part in parts {
+        let _ = client.write_all(part).await;
+        tokio::time::sleep(PAUSE_MAX * 3 / 2).await;
+    }
+    let mut answer = Vec::new();
+    let _ = tokio::time::timeout(PAUSE_MAX, client.read_to_end(&mut answer)).await;
+    String::from_utf8_lossy(&answer).into_owned()
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_timing_or_spelling_gets_a_forged_identity_to_the_application() {
+    let _files = MANY_FILES_LOCK.lock().await;
+    pace_clock();
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let application = app("app").await;
+    let ways = ways(&federation, application).await;
+    let plaintext = in_the_clear(&federation, &ways[0].west, application);
+    let long = format!("GET /{} HTTP/1.1\r\n", "a".repeat(100_000));
+    let lines: [&[&str]; 8] = [
+        &["GET /", " HTTP/1.1\r\n"],
+        &["G", "ET / HTTP/1.1\r\n"],
+        &["", "GET\t/\tHTTP/1.1\r\n"],
+        &["purge /", " HTTP/1.0\r\n"],
+        &["GET /\r\n"],
+        &["GET\t/ HTTP/1.1\r\n\r\n", "GET / HTTP/1.1\r\n"],
+        &["PROXY TCP4 192.0.2.1 192.0.2.2 40000 80\r\nGET / HTTP/1.1\r\n"],
+        &[&long],
+    ];
+    let check = async |address, line: &[&str], fields: &str| {
+        let last = format!("{}Host: a\r\n{fields}\r\n", line[line.len() - 1]);
+        let parts: Vec<_> =
+            line[..line.len() - 1].iter().map(|part| part.as_bytes()).chain([last.as_bytes()]).collect();
+        let answer = send_with_pauses(address, &parts).await;
+        assert!(!answer.contains("sa/admin"), "{:.40}: {answer:.300}", line.concat());
+        assert!(status(&answer) == "200" || !fields.is_empty(), "{:.40}: {answer:.300}", line.concat());
+    };
+    let addresses = ways.iter().map(|way| way.address).chain([plaintext]);
+    let cases = addresses.flat_map(|address| lines.map(|line| (address, line)));
+    for fields in [FORGED, ""] {
+        join_all(cases.clone().map(|(address, line)| check(address, line, fields))).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_preface_in_pieces_gets_no_forged_identity_to_the_application() {
+    pace_clock();
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let ways = ways(&federation, http2_app().await).await;
+    let check = async |way: &Way, at: usize, name: &str| {
+        let block = [frames::request("GET", "/", HOST), field(name, b"URI=forged")].concat();
+        let request = frame(HEADERS, END_HEADERS | END_STREAM, 1, &block);
+        let rest = [&PREFACE[at..], &frame(SETTINGS, 0, 0, &[]), &request].concat();
+        let answer = send_with_pauses(way.address, &[&PREFACE[..at], &rest]).await;
+        let is_served = at > 3 || name == "x-other";
+        assert!(answer.contains("HTTP/2.0") == is_served && !answer.contains("forged"), "{}: {answer}", way.landing);
+    };
+    let cases = [(2, "x-forwarded-client-cert"), (18, "x-forwarded-client-cert"), (2, "x-other")];
+    join_all(ways.iter().flat_map(|way| cases.map(|(at, name)| check(way, at, name)))).await;
 }
 
 /// An application that looks at one connection, to its end, before it takes the next.

@@ -11,6 +11,7 @@ mod client_rules;
 mod connect;
 mod connection_logins;
 mod connection_routes;
+mod detached;
 mod detection;
 mod distant_instances;
 mod early_answers;

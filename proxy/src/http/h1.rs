@@ -6,6 +6,7 @@
 mod body;
 mod channel;
 pub mod client;
+mod departure;
 mod framing;
 mod head;
 pub mod server;

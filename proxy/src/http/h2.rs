@@ -7,6 +7,7 @@ mod authority;
 mod batch;
 mod body;
 pub(crate) mod client;
+mod close;
 mod data;
 pub(crate) mod flow;
 mod frames;

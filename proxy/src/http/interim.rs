@@ -22,7 +22,8 @@ const BURST: Duration = Duration::from_secs(2);
 /// How long a request's body waits for `100 Continue`, which some servers never send. curl uses the same timeout.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interim responses to one request. They are passed on by the task that waits for its response.
+/// The interim responses to one request. They are passed on by the task that waits for its response. That task also
+/// says here whether the request is [detached](super::detached).
 #[derive(Clone, Default)]
 pub(crate) struct Interims(Arc<Mutex<InterimQueue>>);
 
@@ -31,6 +32,7 @@ struct InterimQueue {
     waiting: Vec<Response<()>>,
     /// The rate limiter's state: each queued response advances this time by its cost.
     budget_spent_until: Option<Instant>,
+    detached_until: Option<Instant>,
 }
 
 impl Interims {
@@ -57,6 +59,16 @@ impl Interims {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::CONTINUE;
         self.lock().waiting.push(response);
+    }
+
+    /// Marks the request as detached. It is cancelled at `until`.
+    pub(super) fn detach(&self, until: Instant) {
+        self.lock().detached_until = Some(until);
+    }
+
+    /// Returns the deadline of a detached request.
+    pub(crate) fn detached_until(&self) -> Option<Instant> {
+        self.lock().detached_until
     }
 
     /// Takes the queued responses.

@@ -18,7 +18,7 @@ const LINE_BEGIN: &[u8] = b"PROXY ";
 /// The terminator of a version 1 line.
 const LINE_END: &[u8] = b"\r\n";
 /// The signature of a version 2 header (§2.2).
-const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+pub(crate) const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The signature, version and command, family, and the length of the rest.
 const FIXED_LEN: usize = 16;
 /// Bytes after the fixed part of version 2. Addresses take 216 bytes at most, the fields of known load balancers some

@@ -1,6 +1,8 @@
 //! TCP connections and streams: connecting, original destinations, putting back bytes read too early, and one type for
 //! all kinds of streams.
 
+pub(crate) mod close_times;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
@@ -140,10 +142,19 @@ fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
 
 /// Whether the connection was reset or has timed out. A read would tell that only after all unread data.
 pub(crate) fn is_broken(socket: &TcpStream) -> bool {
+    has_event(socket, PollFlags::ERR)
+}
+
+/// Whether the connection is broken or the peer has closed its direction, even behind unread data.
+pub(crate) fn has_ended(socket: &TcpStream) -> bool {
+    has_event(socket, PollFlags::ERR | PollFlags::RDHUP)
+}
+
+fn has_event(socket: &TcpStream, events: PollFlags) -> bool {
     socket.kernel_socket().is_some_and(|socket| {
-        // poll(2) reports errors without being asked, and leaves them for the next read.
-        let mut polled = [PollFd::new(socket, PollFlags::empty())];
-        poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::ERR)
+        // poll(2) leaves errors for the next read.
+        let mut polled = [PollFd::new(socket, events)];
+        poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(events)
     })
 }
 

@@ -3,17 +3,18 @@
 //! HTTP/2 begins with its preface, HTTP/1 with a request line. Everything else is opaque bytes, which pass unparsed. A
 //! server may speak first, so the wait for the client alone is brief. The first bytes of either side decide, however
 //! late they come. If they stay ambiguous, they count as opaque too, and the [`guard`] makes sure that they hide no
-//! request.
+//! request from rules, and no forged header from the application ([`xfcc`]).
 //!
 //! Each connection is classified by itself, because clients of one port may speak different protocols.
 
 mod guard;
+mod xfcc;
 
 use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub(super) use guard::{deny_client_bytes, guard_stream, only_tls};
+pub(super) use guard::{deny_client_bytes, guard_routed, guard_stream, only_tls};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -25,8 +26,9 @@ use crate::net::copy::IDLE_MAX;
 pub const CLIENT_FIRST_WITHIN: Duration = Duration::from_millis(100);
 /// The detection timeout from the first byte, after which a connection counts as opaque. This is Linkerd's default.
 pub const DETECT_WITHIN: Duration = Duration::from_secs(10);
-/// How long a client may pause within its first line. This covers a retransmission at Linux's minimum timeout of 200 ms
-/// (RFC 6298 §2.4 recommends a second), and is short enough for protocols that send a word and wait for an answer.
+/// How long a client may pause within a first line that does not begin with a usual method. This covers a
+/// retransmission at Linux's minimum timeout of 200 ms (RFC 6298 §2.4 recommends a second), and is short enough for
+/// protocols that send a word and wait for an answer.
 pub const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The longest registered method has 17 letters (`UPDATEREDIRECTREF`).
 const METHOD_BYTES_MAX: usize = 24;
@@ -85,6 +87,12 @@ impl FirstLine {
             }
         }
         None
+    }
+
+    /// Whether the line begins with a usual method and a space. No protocol waits for an answer within such a line.
+    fn has_usual_method(&self, read: &[u8]) -> bool {
+        let mut methods = guard::METHODS.into_iter().chain([b"CONNECT".as_slice(), b"PRI"]);
+        methods.any(|method| read[self.start..].strip_prefix(method).is_some_and(|rest| rest.starts_with(b" ")))
     }
 }
 
@@ -219,7 +227,7 @@ impl Detector {
         Ok(())
     }
 
-    /// Reads from client and server until the protocol is clear, or the client pauses within its first line.
+    /// Reads from client and server until the protocol is clear, or the client seems to wait for an answer.
     ///
     /// # Errors
     /// When reading from the client fails.
@@ -234,11 +242,12 @@ impl Detector {
         let mut deadline = None;
         let mut pause_end = Instant::now() + PAUSE_MAX;
         while self.protocol.is_none() {
-            if !self.read.is_empty() || !self.said.is_empty() {
+            if !self.read.is_empty() || (server_may_decide && !self.said.is_empty()) {
                 deadline.get_or_insert_with(|| Instant::now() + DETECT_WITHIN);
             }
             let end = deadline.unwrap_or(idle_end);
-            let due = if self.read.is_empty() { end } else { end.min(pause_end) };
+            let may_pause = self.read.is_empty() || self.first_line.has_usual_method(&self.read);
+            let due = if may_pause { end } else { end.min(pause_end) };
             self.read.reserve(READ_BYTES);
             self.said.reserve(READ_BYTES);
             tokio::select! {
@@ -343,7 +352,7 @@ mod tests {
             (b"hello\n", b"", DownstreamProtocol::Bytes),
             (b"", b"220 mail\r\n", DownstreamProtocol::Bytes),
             (PREFACE, b"\0\0\x00\x04\0\0\0\0\0", DownstreamProtocol::Http2),
-            (b"GET ", b"", DownstreamProtocol::Bytes),
+            (b"GET", b"", DownstreamProtocol::Bytes),
         ] {
             let (mut client, mut near) = duplex(1_024);
             let (mut far, mut server) = duplex(1_024);
@@ -360,6 +369,31 @@ mod tests {
             assert_eq!(detected.protocol, expected, "{client_says:?} {server_says:?}");
             assert!(start.elapsed() <= DETECT_WITHIN, "{client_says:?} {server_says:?}");
             assert_eq!(detected.said, server_says, "nothing is lost");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_pause_ends_detection_only_before_a_usual_method_is_complete() {
+        const REQUEST: &[u8] = b"\r\nGET / HTTP/1.1\r\n";
+        for (server_says, bytes, at, pause, expected) in [
+            (&b""[..], REQUEST, 5, DETECT_WITHIN / 2, DownstreamProtocol::Bytes),
+            (b"", REQUEST, 6, DETECT_WITHIN / 2, DownstreamProtocol::Http1),
+            (b"", REQUEST, 6, DETECT_WITHIN * 2, DownstreamProtocol::Bytes),
+            (b"", PREFACE, 18, DETECT_WITHIN / 2, DownstreamProtocol::Http2),
+            (b"\0\0\0\x04\0\0\0\0\0", PREFACE, 0, DETECT_WITHIN * 2, DownstreamProtocol::Http2),
+        ] {
+            let (mut client, mut near) = duplex(1_024);
+            let (mut far, mut server) = duplex(1_024);
+            let mut detector = Detector::default();
+            server.write_all(server_says).await.expect("written");
+            let speak = async {
+                client.write_all(&bytes[..at]).await.expect("written");
+                tokio::time::sleep(pause).await;
+                client.write_all(&bytes[at..]).await.expect("written");
+            };
+            let (read, ()) = tokio::join!(detector.read_client_and_server(&mut near, &mut far), speak);
+            read.expect("no error");
+            assert_eq!(detector.into_detected().protocol, expected, "{pause:?} after {at} bytes");
         }
     }
 

@@ -13,6 +13,7 @@ mod watch;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use admit::ProtectedCall;
 use attempt::{Attempt, AttemptState};
@@ -30,6 +31,7 @@ use mirror::MirrorContext;
 pub(super) use outbound_call::{OutboundCall, TrackedClient, TurnTracker};
 use outgoing::UpstreamRequest;
 pub(crate) use own_request::OwnRequest;
+use tokio::time::{Instant, sleep};
 use watch::RespondingAttempt;
 
 use super::affinity;
@@ -58,6 +60,8 @@ use crate::upstream::private::PrivateUpstream;
 
 /// The most overloaded instances that a gateway asks to take one request. The others are probably as full.
 const INSTANCES_ASKED_MAX: usize = 3;
+/// The pause between the rounds of attempts of a detached request. It allows five rounds at most.
+const REDELIVERY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -98,7 +102,13 @@ pub(super) async fn to_service(
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
-    let sent = send_with_retries(plane, client, destination, &outgoing, protocol, &mut record.other).await;
+    let sent = loop {
+        match send_with_retries(plane, client, destination, &outgoing, protocol, &mut record.other).await {
+            Err(error) if may_redeliver(&outgoing, &error) => {}
+            sent => break sent,
+        }
+        Box::pin(sleep(REDELIVERY_PAUSE)).await;
+    };
     let upload = outgoing.watched_upload.as_ref();
     let response = sent.map_err(|error| upload.and_then(|call| call.ending_error()).unwrap_or(error))?;
     let mut response =
@@ -112,6 +122,15 @@ pub(super) async fn to_service(
         }
         None => response,
     })
+}
+
+/// Whether a request that has reached no instance gets another round of attempts. A detached one does, because its
+/// client will not repeat it. One that was refused for overload does not.
+fn may_redeliver(outgoing: &UpstreamRequest<'_>, error: &Error) -> bool {
+    error.delivery == DeliveryStatus::NotSent
+        && error.flag != NO_CAPACITY
+        && outgoing.body.is_intact()
+        && outgoing.detached_until().is_some_and(|until| Instant::now() + REDELIVERY_PAUSE < until)
 }
 
 /// Sends a prepared request, with retries, and returns the response.
@@ -194,9 +213,14 @@ async fn send_with_retries(
                 if outgoing.body.has_client_failed() {
                     return Err(Error::bad_request(format!("cannot read the request body: {}", failure.reason)));
                 }
+                let is_last = failure.delivery.may_be_delivered() && outgoing.is_detached();
+                let last_error = is_last.then(|| no_response_error(plane, destination, Some(&failure)));
                 attempts.record_failure(&pick, failure);
                 if outgoing.is_past_deadline() {
                     return Err(timeout_error(destination));
+                }
+                if let Some(error) = last_error {
+                    return Err(error);
                 }
             }
         }

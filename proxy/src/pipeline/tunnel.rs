@@ -21,7 +21,7 @@ use isthmus_model::view::Extent;
 use open::{TunnelOptions, UpstreamTunnel, open, open_with};
 
 use super::authorize::{AccessChanges, OpenCall};
-use super::classify::{Detected, Detector, deny_client_bytes, guard_stream, is_tls, only_tls};
+use super::classify::{Detected, Detector, deny_client_bytes, guard_routed, guard_stream, is_tls, only_tls};
 use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, ServiceDestination};
 use super::route::CalledPort;
 use super::serve::ServeFuture;
@@ -125,6 +125,7 @@ async fn serve_routed(
     let copied = async {
         let destination = route::of_connection(&plane, &called, server_name.as_deref()).await?;
         let opened = open(&connection, &destination).await?;
+        let stream = guard_routed(Box::new(stream), &connection, destination.port.protocol);
         Ok::<_, Error>(opened.copy(Bytes::new(), stream).await)
     };
     log_end(&called, copied.await.unwrap_or_else(|error| Err(io::Error::other(error))));
@@ -140,6 +141,7 @@ pub(crate) async fn to_backend(
 ) -> Result<(), Error> {
     let called = CalledPort { extent: Extent::Clusterset, port };
     let destination = route::backend_for_bytes(&connection.plane, None, rule, backend, called).await?;
+    let stream = guard_routed(stream, connection, destination.port.protocol);
     log_end(&destination, open(connection, &destination).await?.copy(Bytes::new(), stream).await);
     Ok(())
 }
@@ -163,6 +165,7 @@ pub(crate) async fn serve_ingress_passthrough(connection: Connection, routes: Ro
         let opened = open_with(plane, &destination, &fields, TunnelOptions::DEFAULT)
             .await?
             .with_idle_timeout(connection.listener.tcp_idle_timeout());
+        let stream = guard_routed(stream, &connection, destination.port.protocol);
         Ok::<_, Error>(opened.or_abort(call.into_abort()).copy(Bytes::new(), stream).await)
     };
     if let Err(error) = copied.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -279,7 +282,7 @@ pub(super) async fn connect_to_service(
     if matches!((&connection.scope, destination.extent), (ConnectionScope::Authority, Extent::Instance(_))) {
         within.named_instance = Some(Box::new(exchange.authority(Scheme::Http)?));
     }
-    let protocol = destination.port.protocol;
+    let mut protocol = destination.port.protocol;
     let plane = &connection.plane;
     let routed = follows_routes(&destination);
     let opened = match routed {
@@ -287,6 +290,7 @@ pub(super) async fn connect_to_service(
         Some(true) => None,
         Some(false) => {
             let backend = route::of_connection(plane, &destination, None).await?;
+            protocol = backend.port.protocol;
             Some(open(connection, &backend).await?)
         }
         None if protocol.is_http() || destination.service.has_protocol_conflict(destination.port.port) => None,
@@ -304,6 +308,7 @@ pub(super) async fn connect_to_service(
                 detect_and_serve(within, destination, Some(opened), client).await;
             }
             Some(opened) => {
+                let client = guard_routed(client, &within, protocol);
                 log_end(&destination, opened.copy(Bytes::new(), client).await);
                 drop(within);
             }

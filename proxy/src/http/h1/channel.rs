@@ -12,17 +12,18 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
 use super::framing::{BodyFrame, Decoder, Framing, FramingError};
+use crate::http::detached::DELIVERY_WITHIN;
 use crate::memory;
-use crate::net::socket::{BULK_CHUNK_MAX, BoxedStream, Prefixed, is_broken};
+use crate::net::socket::{BULK_CHUNK_MAX, BoxedStream, Prefixed, has_ended, is_broken};
 use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
 const HEAD_READ: usize = 4 * 1024;
-/// The most bytes that are buffered of a peer's next message while it waits for a response.
+/// The most bytes that are read ahead while a peer waits for a response: of its next message, or of an unread body.
 const PIPELINED_MAX: usize = 64 * 1024;
 /// The largest buffer that an idle connection keeps, enough for most heads.
 const KEPT_MAX: usize = 1024;
@@ -44,6 +45,19 @@ pub enum BodyReadError {
     Framing(#[from] FramingError),
 }
 
+/// The state of a peer that waits for a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientPresence {
+    /// All its bytes are read, and it has not closed.
+    Open,
+    /// Its bytes wait for a reader, which will come to any close behind them.
+    Unknown,
+    /// It has closed its direction in order.
+    Closed,
+    /// It has reset the connection, or has closed it at an unknown time.
+    Gone,
+}
+
 /// A connection with its read and write buffers.
 pub(super) struct Channel {
     /// `None` once the connection is closed or upgraded.
@@ -51,6 +65,8 @@ pub(super) struct Channel {
     pub(super) input: BytesMut,
     /// Whether the peer has closed its direction.
     is_over: bool,
+    /// When the last bytes were read.
+    received_at: Instant,
     /// Whether the last read was large, so that more data is expected.
     is_bulk: bool,
     output: BytesMut,
@@ -59,6 +75,8 @@ pub(super) struct Channel {
     end: &'static [u8],
     /// The decoder of the incoming body.
     body: Decoder,
+    /// Whether the body's reader has begun to read.
+    is_body_wanted: bool,
     /// Whether the body's reader has stopped reading.
     is_abandoned: bool,
     /// The task that waits for the body to end.
@@ -109,11 +127,13 @@ impl SharedChannel {
             io: Some(io),
             input: BytesMut::from(read),
             is_over: false,
+            received_at: Instant::now(),
             is_bulk: false,
             output: BytesMut::new(),
             data: Bytes::new(),
             end: b"",
             body: Decoder::new(Framing::NONE),
+            is_body_wanted: false,
             is_abandoned: false,
             waiting: None,
             is_sending: false,
@@ -131,7 +151,9 @@ impl SharedChannel {
     pub(super) fn read_body(&self, framing: Framing) -> Http1BodyReader {
         let mut channel = self.lock();
         channel.body = Decoder::new(framing);
+        channel.is_body_wanted = false;
         channel.is_abandoned = false;
+        channel.reset_check = None;
         let remaining = channel.body.remaining();
         let is_ended = channel.body.is_ended();
         Http1BodyReader { channel: self.clone(), remaining, is_ended }
@@ -165,7 +187,11 @@ impl Channel {
             self.input.extend_from_slice(read.filled());
             read.filled().len()
         };
-        self.is_over = self.is_over || count == 0;
+        if count == 0 {
+            self.is_over = true;
+        } else {
+            self.received_at = Instant::now();
+        }
         self.is_bulk = count >= HEAD_READ;
         Poll::Ready(Ok(count))
     }
@@ -252,6 +278,7 @@ impl Channel {
 
     /// The next part of the body.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyReadError>> {
+        self.is_body_wanted = true;
         loop {
             let part = self.body.decode(&mut self.input, self.is_over)?;
             if self.is_bulk && self.input.is_empty() {
@@ -285,31 +312,54 @@ impl Channel {
         Poll::Ready(Ok(ready!(self.poll_part(cx))?.is_some()))
     }
 
-    /// Ready when the peer disconnects while it waits for a response. Data that it sends meanwhile is buffered, up to a
-    /// limit.
-    pub(super) fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.body.is_ended() {
-            // The body's reader notices an orderly end.
-            wait(&mut self.waiting, cx);
-            return self.poll_broken(cx);
-        }
-        self.reset_check = None;
-        while self.input.len() < PIPELINED_MAX {
-            match ready!(self.poll_fill(cx)) {
-                Ok(1..) => {}
-                // A half-close: the buffered bytes may be all that the peer sends through a tunnel.
-                Ok(0) if !self.input.is_empty() => return Poll::Pending,
-                Ok(0) | Err(_) => return Poll::Ready(()),
-            }
-        }
-        Poll::Pending
+    pub(super) fn received_at(&self) -> Instant {
+        self.received_at
     }
 
-    fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Returns the state of a peer that waits for a response, and has the task woken when that changes. Data that it
+    /// sends meanwhile is buffered, up to a limit. So is a small body that has no reader yet, to find a close in time.
+    pub(super) fn watch_peer(&mut self, cx: &mut Context<'_>) -> ClientPresence {
+        let has_read_body = self.body.is_ended();
+        if !has_read_body {
+            wait(&mut self.waiting, cx);
+        }
+        let is_small = self.body.remaining().is_none_or(|remaining| remaining <= PIPELINED_MAX as u64);
+        let reads_ahead = has_read_body || (is_small && !self.is_body_wanted);
+        while reads_ahead && !self.is_over && self.input.len() < PIPELINED_MAX {
+            match self.poll_fill(cx) {
+                Poll::Pending => {
+                    self.reset_check = None;
+                    return ClientPresence::Open;
+                }
+                Poll::Ready(Ok(_)) => {}
+                // Many clients close without a TLS `close_notify`.
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => self.is_over = true,
+                Poll::Ready(Err(_)) => return ClientPresence::Gone,
+            }
+        }
+        // Bytes after the request may be further requests, or all that the peer sends through a tunnel.
+        if self.is_over && self.body.remaining().is_some_and(|remaining| self.input.len() as u64 > remaining) {
+            return ClientPresence::Unknown;
+        }
+        // A reader that has found the body truncated fails the request itself.
+        if self.is_over && (has_read_body || !self.is_abandoned) {
+            ClientPresence::Closed
+        } else if self.poll_broken(cx).is_ready() {
+            ClientPresence::Gone
+        } else {
+            ClientPresence::Unknown
+        }
+    }
+
+    /// Ready when the connection is broken. A close behind a body that has no reader yet counts too, because the
+    /// request would be delivered too late.
+    pub(super) fn poll_broken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_unsent = !self.is_body_wanted && !self.body.is_ended();
+        let interval = if is_unsent { DELIVERY_WITHIN } else { RESET_CHECK_INTERVAL };
         loop {
-            ready!(self.reset_check.get_or_insert_with(|| Box::pin(sleep(RESET_CHECK_INTERVAL))).as_mut().poll(cx));
+            ready!(self.reset_check.get_or_insert_with(|| Box::pin(sleep(interval))).as_mut().poll(cx));
             self.reset_check = None;
-            if self.socket().is_some_and(is_broken) {
+            if self.socket().is_some_and(|socket| if is_unsent { has_ended(socket) } else { is_broken(socket) }) {
                 return Poll::Ready(());
             }
         }

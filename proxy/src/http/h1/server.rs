@@ -2,17 +2,19 @@
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
+use std::mem::replace;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, DATE, UPGRADE};
-use http::{HeaderValue, Method, Request, StatusCode, Version};
-use tokio::time::{sleep, timeout};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::body::{Coding, Http1BodyWriter, Http1SendError};
 use super::channel::{BodyReadError, SharedChannel};
+use super::departure::DepartureWatch;
 use super::framing::{Framing, FramingError};
 use super::head::{HeadError, HeadReader, RequestHead};
 use super::write::{write_fields, write_status};
@@ -21,6 +23,7 @@ use crate::http::server::{Answering, IdleDeadline};
 use crate::http::upgrade::UpgradeSender;
 use crate::http::{Body, Interims, RequestBody, date, reply};
 use crate::net::socket::{BoxedStream, Prefixed, deliver_on_close, reset_on_close};
+use crate::net::tcp::TcpStream;
 use crate::on_wake::OnWake;
 
 /// How long a client may keep sending an unwanted body before its connection is closed: nginx's `lingering_time`.
@@ -80,8 +83,10 @@ pub async fn serve(
     });
     let mut is_closing = false;
     let mut reader = HeadReader::default();
+    let mut departure = DepartureWatch::default();
     loop {
         let next = poll_fn(|cx| {
+            departure.rest();
             if Pin::new(&mut late).poll(cx).is_ready() {
                 return Poll::Ready(NextRequest::End);
             }
@@ -101,7 +106,7 @@ pub async fn serve(
             }
         };
         waiting.end();
-        if !answer(&channel, *head, drain, &handle).await {
+        if !answer(&channel, *head, &mut departure, drain, &handle).await {
             return;
         }
         waiting.begin();
@@ -147,10 +152,61 @@ async fn refuse(channel: &SharedChannel, error: HeadError) {
     }
 }
 
+/// A request that waits for its response.
+struct UnansweredRequest {
+    answering: Answering,
+    interims: Interims,
+    version: Version,
+    /// Whether the client waits for `100 Continue`. Without it, it may send either the body or another request.
+    is_uninvited: bool,
+    has_begun: bool,
+}
+
+impl UnansweredRequest {
+    /// Passes on interim responses until the final one comes. Ready with `None` if the request is cancelled.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: &SharedChannel,
+        departure: &mut DepartureWatch,
+    ) -> Poll<Option<Response<Body>>> {
+        // Checked first, because a task that is woken late could still send the request.
+        if (!replace(&mut self.has_begun, true) && departure.poll_cancelled(cx, &mut channel.lock()).is_ready())
+            || departure.detached_until().is_some_and(|until| until <= Instant::now())
+        {
+            return Poll::Ready(None);
+        }
+        let answer = self.answering.as_mut().poll(cx);
+        let mut channel = channel.lock();
+        // While the client is not reading, drop interim responses other than `100 Continue`.
+        let is_blocked = channel.has_output();
+        let is_passed = |status| self.version == Version::HTTP_11 && (!is_blocked || status == StatusCode::CONTINUE);
+        for interim in self.interims.take().into_iter().filter(|interim| is_passed(interim.status())) {
+            self.is_uninvited &= interim.status() != StatusCode::CONTINUE;
+            write_status(interim.status(), interim.extensions(), channel.output());
+            write_fields(interim.headers(), interim.extensions(), channel.output());
+        }
+        if answer.is_ready() {
+            return answer.map(Some);
+        }
+
+        let has_failed = channel.has_output() && matches!(channel.poll_flush(cx), Poll::Ready(Err(_)));
+        if has_failed && departure.detached_until().is_none() {
+            return Poll::Ready(None);
+        }
+        let cancelled = departure.poll_cancelled(cx, &mut channel);
+        if let Some(until) = departure.detached_until() {
+            self.interims.detach(until);
+        }
+        cancelled.map(|()| None)
+    }
+}
+
 /// Answers a request. Returns whether another one may follow.
 async fn answer(
     channel: &SharedChannel,
     RequestHead { request, framing, persists, expects }: RequestHead,
+    departure: &mut DepartureWatch,
     drain: &CancellationToken,
     handle: impl Fn(Request<RequestBody>) -> Answering,
 ) -> bool {
@@ -166,30 +222,11 @@ async fn answer(
     };
     let interims = Interims::default();
     let body = body.with_interims(interims.clone(), expects);
-    let mut answering = handle(Request::from_parts(parts, body));
-    // A client that gets no `100 Continue` may send either the body or another request.
-    let mut is_uninvited = expects;
-    let answered = poll_fn(|cx| {
-        let answer = answering.as_mut().poll(cx);
-        let mut channel = channel.lock();
-        // While the client is not reading, drop interim responses other than `100 Continue`.
-        let is_blocked = channel.has_output();
-        let is_passed = |status| version == Version::HTTP_11 && (!is_blocked || status == StatusCode::CONTINUE);
-        for interim in interims.take().into_iter().filter(|interim| is_passed(interim.status())) {
-            is_uninvited &= interim.status() != StatusCode::CONTINUE;
-            write_status(interim.status(), interim.extensions(), channel.output());
-            write_fields(interim.headers(), interim.extensions(), channel.output());
-        }
-        match answer {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending if channel.has_output() && matches!(channel.poll_flush(cx), Poll::Ready(Err(_))) => {
-                Poll::Ready(None)
-            }
-            Poll::Pending => channel.poll_left(cx).map(|()| None),
-        }
-    });
-    let Some(response) = answered.await else { return false };
-    drop(answering);
+    let answering = handle(Request::from_parts(parts, body));
+    let mut pending = UnansweredRequest { answering, interims, version, is_uninvited: expects, has_begun: false };
+    let Some(response) = poll_fn(|cx| pending.poll(cx, channel, departure)).await else { return false };
+    let is_uninvited = pending.is_uninvited;
+    drop(pending);
     let (mut parts, body) = response.into_parts();
     let status = parts.status;
     let switches = status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success());
@@ -209,7 +246,7 @@ async fn answer(
         parts.headers.insert(CONNECTION, KEEP_ALIVE);
     }
     write_head(channel, parts);
-    if let Err(error) = send_body(channel, body, coding).await {
+    if let Err(error) = send_body(channel, body, coding, departure).await {
         tracing::debug!(%error, "a response was not sent whole");
         return false;
     }
@@ -240,7 +277,15 @@ fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
 
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
-async fn send_body(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), Http1SendError> {
+async fn send_body(
+    channel: &SharedChannel,
+    body: Body,
+    coding: Coding,
+    departure: &mut DepartureWatch,
+) -> Result<(), Http1SendError> {
+    // A client that has closed both directions answers the head with a reset. Until then, it may be reading.
+    let is_half_closed =
+        departure.detached_until().is_some() && channel.lock().socket().and_then(TcpStream::kernel_socket).is_some();
     // Without framing, only a TCP reset shows the client that the body is incomplete.
     let is_unframed = coding == Coding::UntilClose;
     if is_unframed {
@@ -260,7 +305,7 @@ async fn send_body(channel: &SharedChannel, body: Body, coding: Coding) -> Resul
                     Err(BodyReadError::Framing(_)) => return Poll::Pending,
                 }
             }
-            ready!(channel.poll_left(cx));
+            ready!(if is_half_closed { channel.poll_broken(cx) } else { departure.poll_cancelled(cx, &mut channel) });
             return has_left();
         }
         sent
@@ -297,9 +342,7 @@ async fn discard_request_body(channel: &SharedChannel) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use http::Response;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
-    use tokio::time::Instant;
 
     use super::*;
     use crate::http::Body;

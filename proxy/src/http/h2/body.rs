@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::{Reason, RecvStream};
+use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use http_body::{Frame, SizeHint};
@@ -115,6 +115,10 @@ impl Http2BodyWriter {
 
     pub(super) fn progress(&self) -> SendProgress {
         self.supply.progress()
+    }
+
+    pub(super) fn into_stream(self) -> SendStream<Bytes> {
+        self.stream.into_stream()
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Http2SendError>> {

@@ -32,7 +32,7 @@ use crate::http::server::{
 };
 use crate::http::unsent::{Rest, SendProgress, send_on};
 use crate::http::upgrade::UpgradeSender;
-use crate::http::{Body, Interims};
+use crate::http::{Body, Interims, detached};
 use crate::net::socket::BoxedStream;
 
 /// Why no response came.
@@ -105,6 +105,7 @@ pub(crate) struct Sender {
     requests: SendRequest<Bytes>,
     inflow: Arc<Inflow>,
     worn: WornSignal,
+    is_session: bool,
 }
 
 impl Sender {
@@ -133,7 +134,7 @@ impl Sender {
         configure(&mut builder);
         let (requests, connection) = builder.handshake(io).await?;
         Ok((
-            Self { requests, inflow: inflow.clone(), worn },
+            Self { requests, inflow: inflow.clone(), worn, is_session },
             Http2ClientConnection { connection, batched, windows, liveness, inflow },
         ))
     }
@@ -175,7 +176,7 @@ impl Sender {
         let (response, stream) = sent.map_err(Http2RequestError::NotSent)?;
         let outgoing = match is_over {
             _ if is_connect => PendingBody::Tunnel(stream),
-            true => PendingBody::Nothing,
+            true => PendingBody::Sent(stream),
             false => {
                 let meter = self.inflow.meter(body.size_hint().exact());
                 let stream = DataWriter::new(stream, &self.inflow, length, meter);
@@ -190,6 +191,7 @@ impl Sender {
             hold,
             interims,
             inflow: self.inflow,
+            is_session: self.is_session,
         })
     }
 }
@@ -197,6 +199,8 @@ impl Sender {
 /// The unsent part of a request.
 enum PendingBody {
     Nothing,
+    /// Nothing is left to send, but the stream may have to be reset.
+    Sent(SendStream<Bytes>),
     Body(Box<Http2BodyWriter>),
     Tunnel(SendStream<Bytes>),
 }
@@ -210,13 +214,27 @@ pub(crate) struct ClientExchange {
     hold: Hold,
     interims: Option<Interims>,
     inflow: Arc<Inflow>,
+    is_session: bool,
+}
+
+impl Drop for ClientExchange {
+    /// Tells the called data plane that the client of a [`detached`] request has not given up.
+    fn drop(&mut self) {
+        if let PendingBody::Sent(stream) = &mut self.outgoing
+            && self.is_session
+            && self.queued.is_none()
+            && self.interims.as_ref().is_some_and(|interims| interims.detached_until().is_some())
+        {
+            stream.send_reset(detached::reset_code());
+        }
+    }
 }
 
 impl Future for ClientExchange {
     type Output = Result<Response<Body>, Http2RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { response, outgoing, queued, hold, interims, inflow } = &mut *self;
+        let Self { response, outgoing, queued, hold, interims, inflow, .. } = &mut *self;
         // If the connection takes no more requests, this one may be on it nevertheless.
         queued.take_if(|sender| sender.poll_ready(cx).is_ready());
         let has_come = loop {
@@ -232,7 +250,11 @@ impl Future for ClientExchange {
             && let PendingBody::Body(sending) = outgoing
             && let Poll::Ready(sent) = sending.poll(cx)
         {
-            *outgoing = PendingBody::Nothing;
+            if let PendingBody::Body(sending) = replace(outgoing, PendingBody::Nothing)
+                && sent.is_ok()
+            {
+                *outgoing = PendingBody::Sent(sending.into_stream());
+            }
             match sent {
                 Ok(()) => {}
                 Err(Http2SendError::Source(error)) => return Poll::Ready(Err(Http2RequestError::Source(error))),
@@ -253,7 +275,7 @@ impl Future for ClientExchange {
                 return Poll::Ready(Ok(Response::from_parts(parts, Body::empty())));
             }
             PendingBody::Body(sending) if !hold.is_on() => Some(send_on(sending)),
-            PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Nothing => None,
+            PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Sent(_) | PendingBody::Nothing => None,
         };
         let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &mut parts.headers, inflow)));
         let body = if let Some(answering) = answering { body.hold_until_end(answering) } else { body };

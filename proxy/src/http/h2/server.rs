@@ -6,15 +6,16 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
-use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
+use h2::{Reason, RecvStream};
 use http::header::{CONTENT_LENGTH, DATE};
 use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::BatchedStream;
 use super::body::{Http2BodyReader, Http2BodyWriter};
+use super::close::ClientClose;
 use super::flow::SessionFlow;
 use super::length::BodyLength;
 use super::ping::Pinger;
@@ -25,6 +26,7 @@ use super::window::{Inflow, ReceiveWindows};
 use super::writer::DataWriter;
 use super::{authority, wear};
 use crate::http::body::IncomingBody;
+use crate::http::detached::{self, CLOSE_WITHIN, DELIVERY_WITHIN};
 use crate::http::idle::watched;
 use crate::http::interim::expects;
 use crate::http::server::{
@@ -46,6 +48,7 @@ struct ServerStreams {
     /// The time since the last stream ended.
     waiting: IdleDeadline,
     inflow: Arc<Inflow>,
+    close: Arc<ClientClose>,
 }
 
 /// Counts a stream.
@@ -69,7 +72,7 @@ impl ServerStreams {
         if let Some(successors) = successors {
             successors.register(&inflow);
         }
-        Arc::new(Self { waiting: IdleDeadline::new(), inflow })
+        Arc::new(Self { waiting: IdleDeadline::new(), inflow, close: Arc::default() })
     }
 
     fn add_stream(self: &Arc<Self>) -> OpenStreamGuard {
@@ -132,6 +135,7 @@ pub(crate) async fn serve(
 ) {
     let streams = ServerStreams::new(carries, successors.as_deref());
     let mut idle = OnWake::new(streams.clone().idle(carries));
+    let io = if carries.is_session() { io } else { streams.close.watch(io) };
     let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
     let (io, worn) = wear::watch_server(io, error_resets_max(carries));
     let batched = BatchedStream::new(io);
@@ -147,6 +151,7 @@ pub(crate) async fn serve(
         Ok(connection) => connection,
         Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
     };
+    streams.close.hold();
     let pinger = Pinger::new(connection.ping_pong(), signs, &streams.inflow);
     let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
     let mut drain = OnWake::new(async move {
@@ -163,6 +168,7 @@ pub(crate) async fn serve(
             let accepted = batched.in_one_batch(cx, |cx| connection.poll_accept(cx));
             if accepted.is_pending() {
                 windows.adjust(cx, &mut connection);
+                streams.close.release(cx);
             }
             accepted
         });
@@ -215,6 +221,7 @@ struct ServerExchange {
     tunnel: Option<(UpgradeSender, RecvStream)>,
     is_head: bool,
     interims: Interims,
+    accepted_at: Instant,
 }
 
 impl ServerExchange {
@@ -235,7 +242,20 @@ impl ServerExchange {
             (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &mut parts.headers, inflow))), None)
         };
         let body = body.with_interims(interims.clone(), expects);
-        (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
+        (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims, accepted_at: Instant::now() })
+    }
+
+    /// Marks a request as [`detached`] if the end of its stream says so. Returns the time until which it goes on.
+    fn detach(&self, reset: Option<Reason>, close: &ClientClose) -> Option<Instant> {
+        if reset == Some(detached::reset_code()) {
+            self.interims.detach(Instant::now());
+        }
+        let is_prompt = close.at().is_some_and(|closed_at| closed_at <= self.accepted_at + CLOSE_WITHIN);
+        let until = self.accepted_at + DELIVERY_WITHIN;
+        (reset.is_none() && self.tunnel.is_none() && is_prompt).then(|| {
+            self.interims.detach(until);
+            until
+        })
     }
 
     /// Sends the response when it is ready, unless the client resets the stream.
@@ -243,8 +263,8 @@ impl ServerExchange {
         let answered = poll_fn(|cx| {
             // Check for a reset before handling the request: a delayed request may arrive together with its RST_STREAM,
             // after its client has already seen it fail.
-            if self.respond.poll_reset(cx).is_ready() {
-                return Poll::Ready(None);
+            if let Poll::Ready(reset) = self.respond.poll_reset(cx) {
+                return Poll::Ready(Err(reset.ok()));
             }
             let answer = answering.as_mut().poll(cx);
             for interim in self.interims.take() {
@@ -252,9 +272,17 @@ impl ServerExchange {
                     tracing::debug!(%error, "an interim response was not sent");
                 }
             }
-            answer.map(Some)
+            answer.map(Ok)
         });
-        let Some(response) = answered.await else { return };
+        let response = match answered.await {
+            Ok(response) => response,
+            Err(reset) => {
+                if let Some(until) = self.detach(reset, &open.streams.close) {
+                    let _ = Box::pin(timeout_at(until, answering)).await;
+                }
+                return;
+            }
+        };
         drop(answering);
         let (mut parts, body) = response.into_parts();
         parts.headers.entry(DATE).or_insert_with(date::now);

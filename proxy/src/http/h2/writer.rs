@@ -144,6 +144,10 @@ impl DataWriter {
         });
     }
 
+    pub(super) fn into_stream(self) -> SendStream<Bytes> {
+        self.stream
+    }
+
     pub(super) fn send_reset(&mut self, reason: Reason) {
         self.stream.send_reset(reason);
     }

@@ -4,17 +4,22 @@
 //! JWT rules and rate limits. The guard scans the client's first line as it passes, and breaks the connection before
 //! the application gets the bytes that make it a request. It buffers nothing, so protocols that send a word and wait
 //! for an answer still work.
+//!
+//! Where no rule inspects requests, such a request may pass, but not with a header that names its caller
+//! ([`xfcc`](super::xfcc)).
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use isthmus_model::service::AppProtocol;
 use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::xfcc::XfccScan;
 use super::{is_tls, is_token};
-use crate::metrics::FailureReason;
+use crate::metrics::{FailureReason, Metrics};
 use crate::net::socket::{BoxedStream, ByteStream};
 use crate::net::tcp::TcpStream;
 use crate::pipeline::authorize::opaque::http_only_reason;
@@ -22,9 +27,9 @@ use crate::pipeline::context::Connection;
 
 /// Methods that some servers accept without a version (HTTP/0.9). Cache commands such as Redis's `GET` do not match:
 /// they have other names, are in lower case, or have no path.
-const METHODS: [&[u8]; 8] = [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"PATCH", b"OPTIONS", b"TRACE"];
+pub(super) const METHODS: [&[u8]; 8] = [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"PATCH", b"OPTIONS", b"TRACE"];
 /// The markers of a request line's version and of an absolute target.
-const VERSION: &[u8] = b"http/";
+pub(super) const VERSION: &[u8] = b"http/";
 const SCHEME: &[u8] = b"://";
 /// Bytes that are kept of each word: the longest of [`METHODS`], or `https://`.
 const KEPT_LEN: usize = 8;
@@ -68,7 +73,7 @@ impl LenientLine {
 }
 
 /// Whether `byte` is whitespace by RFC 9112 §3, or in Latin-1, at which Python's server also splits the line.
-fn is_blank(byte: u8) -> bool {
+pub(super) fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r' | 0x1c..=0x1f | 0x85 | 0xa0)
 }
 
@@ -77,6 +82,20 @@ struct GuardedStream {
     client: BoxedStream,
     /// `None` once it is clear that the bytes are no request.
     watch: Option<GuardState>,
+    /// `None` once it is clear that the server does not speak HTTP.
+    xfcc: Option<Box<XfccWatch>>,
+}
+
+struct XfccWatch {
+    scan: XfccScan,
+    is_answered: bool,
+    metrics: Arc<Metrics>,
+}
+
+impl XfccWatch {
+    fn new(connection: &Connection) -> Box<Self> {
+        Box::new(Self { scan: XfccScan::new(), is_answered: false, metrics: connection.plane.metrics().clone() })
+    }
 }
 
 enum GuardState {
@@ -87,12 +106,14 @@ enum GuardState {
     Handshake { matched: usize, is_answered: bool },
     /// No byte may pass to this port.
     Closed(u16),
+    /// The client has sent `X-Forwarded-Client-Cert`, so no further byte may pass.
+    Forged,
 }
 
 /// Wraps `client` so that any byte from it is an error. Used for tunnels to a `port` that another Service declares as
 /// HTTP.
 pub(in crate::pipeline) fn deny_client_bytes(client: BoxedStream, port: u16) -> BoxedStream {
-    Box::new(GuardedStream { client, watch: Some(GuardState::Closed(port)) })
+    Box::new(GuardedStream { client, watch: Some(GuardState::Closed(port)), xfcc: None })
 }
 
 /// Guards the bytes that a client of `connection` sends to `port`.
@@ -100,19 +121,46 @@ pub(in crate::pipeline) fn guard_stream(client: BoxedStream, connection: &Arc<Co
     Box::new(GuardedStream {
         client,
         watch: Some(GuardState::FirstLine(LenientLine::default(), connection.clone(), port)),
+        xfcc: Some(XfccWatch::new(connection)),
     })
+}
+
+/// Guards the bytes that a route sends unread to a port with `protocol`. Its instance may have no sidecar to do so.
+pub(in crate::pipeline) fn guard_routed(
+    client: BoxedStream,
+    connection: &Connection,
+    protocol: AppProtocol,
+) -> BoxedStream {
+    if protocol != AppProtocol::Detect {
+        return client;
+    }
+    Box::new(GuardedStream { client, watch: None, xfcc: Some(XfccWatch::new(connection)) })
 }
 
 /// Guards a client's own TLS to a port that declares HTTP, whose application trusts the headers that name the caller.
 pub(in crate::pipeline) fn only_tls(client: BoxedStream) -> BoxedStream {
-    Box::new(GuardedStream { client, watch: Some(GuardState::Handshake { matched: 0, is_answered: false }) })
+    Box::new(GuardedStream {
+        client,
+        watch: Some(GuardState::Handshake { matched: 0, is_answered: false }),
+        xfcc: None,
+    })
 }
 
 impl GuardedStream {
     fn check_bytes(&mut self, read: &[u8]) -> io::Result<()> {
         let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        if let Some(xfcc) = &mut self.xfcc
+            && xfcc.scan.finds_header(read)
+        {
+            xfcc.metrics.count_refusal(FailureReason::Policy);
+            self.watch = Some(GuardState::Forged);
+            self.xfcc = None;
+        }
         match &mut self.watch {
             None => Ok(()),
+            Some(GuardState::Forged) => refused(
+                "its bytes hide a request with the client's own X-Forwarded-Client-Cert: declare the port's protocol",
+            ),
             Some(GuardState::Closed(_)) if read.is_empty() => Ok(()),
             Some(GuardState::Closed(port)) => refused(&http_only_reason(*port)),
             Some(GuardState::Handshake { matched, .. }) => {
@@ -159,6 +207,12 @@ impl AsyncWrite for GuardedStream {
             && is_tls(&buf[..1])
         {
             self.watch = None;
+        }
+        if let Some(xfcc) = self.xfcc.as_mut().filter(|_| !buf.is_empty())
+            && !std::mem::replace(&mut xfcc.is_answered, true)
+            && !xfcc.scan.goes_on_after(buf)
+        {
+            self.xfcc = None;
         }
         Pin::new(&mut self.client).poll_write(cx, buf)
     }

@@ -267,7 +267,7 @@ impl Drop for AdmittedRequest<'_> {
     fn drop(&mut self) {
         let body = &self.outgoing.body;
         let is_finished = self.permit.is_none() && self.watched.is_none();
-        if is_finished || body.upload().is_open() || body.has_client_failed() {
+        if is_finished || body.upload().is_open() || body.has_client_failed() || self.outgoing.is_detached() {
             return;
         }
 

@@ -144,6 +144,18 @@ impl<'a> UpstreamRequest<'a> {
             code.is_some_and(|code| retry.grpc_codes.contains(&code))
         };
         self.retry.is_some_and(|retry| retry.codes.contains(&response.status().as_u16()) || has_grpc_code(retry))
+            && !self.is_detached()
+    }
+
+    /// Whether the client has [closed at once](crate::http::detached). The request is not repeated once it may have
+    /// arrived, and its cancellation does not mean that a caller gave up.
+    pub(super) fn is_detached(&self) -> bool {
+        self.detached_until().is_some()
+    }
+
+    /// Returns the deadline of a detached request.
+    pub(super) fn detached_until(&self) -> Option<Deadline> {
+        self.interims.as_ref()?.detached_until()
     }
 
     /// Buffers the body, up to the limit for retries.

@@ -59,7 +59,7 @@ impl<'a> PendingAttempt<'a> {
 
 impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
-        let Some(outgoing) = self.outgoing else { return };
+        let Some(outgoing) = self.outgoing.filter(|outgoing| !outgoing.is_detached()) else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::from_call(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
             let ending = AttemptOutcome::for_abandoned_call(
