@@ -335,5 +335,6 @@ raft:
 
 # --- Shutdown ---
 
-# How long open requests and connections may take after SIGTERM: at most 10m. Default: 20s.
+# How long open requests and connections may take after SIGTERM: at most 10m. A cluster's only gateway may take 10 s
+# more. Default: 20s.
 drain: 20s

@@ -26,6 +26,7 @@ mod takeover;
 use std::sync::Arc;
 
 use crate::raft::protocol::PeerProtocols;
+use crate::raft::resignations::Resignation;
 use crate::rpc::caller::GatewayCaller;
 use context::NodeContext;
 pub use file::StartError;
@@ -125,6 +126,12 @@ impl Handle {
     /// moved.
     pub async fn hand_over_vote(&self) -> bool {
         announce::hand_over_vote(&self.0.context).await
+    }
+
+    /// Whether the gateway `node` has announced its shutdown in the last seconds.
+    #[must_use]
+    pub fn is_stopping(&self, node: NodeId) -> bool {
+        self.0.context.resignations.resigned_gateways(Resignation::Stopping).contains(&node)
     }
 
     /// Previews a takeover by this gateway. With `despite_quorum`, a takeover is allowed even with a quorum, if all

@@ -1,12 +1,13 @@
 //! Combines a gateway's inputs into the one view that its data planes read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::{DialTargets, LocalHealth, PeerTable};
+use isthmus_model::health::{DialTargets, LocalHealth, PeerTable, ShutOut, Silences};
+use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::residency::DataResidency;
@@ -14,13 +15,17 @@ use isthmus_model::rules::tenancy::TrustedForwarders;
 use isthmus_model::service::headless::PodNetworks;
 use isthmus_model::view::{Builder, ReadinessHistory, Site, View, ViewSources};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::status::RegistryStatus;
 
 /// The interval at which the history's deadlines, which are minutes long, are applied.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The step in which the silence of a cluster is counted.
+const SILENCE_STEP: Duration = Duration::from_secs(2);
+/// The silence at which the count stops, so that a cluster which is off costs nothing. No standby waits longer.
+const SILENCE_MAX: Duration = Duration::from_secs(80);
 
 /// The inputs of a gateway's view.
 pub struct ViewInputs {
@@ -46,6 +51,8 @@ pub struct ViewInputs {
     pub forwarders: Arc<TrustedForwarders>,
     /// Whether exported services use the portable hash for session affinity.
     pub has_portable_affinity: watch::Receiver<bool>,
+    /// Set while the gateway knows that other clusters refuse it.
+    pub shut_out: watch::Receiver<Option<ShutOut>>,
     /// The committed state.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The local cluster's catalog.
@@ -62,9 +69,42 @@ pub struct ViewInputs {
     pub status: watch::Receiver<RegistryStatus>,
 }
 
+/// Measures how long clusters have been silent.
+#[derive(Default)]
+struct SilenceTimer {
+    since: BTreeMap<ClusterName, Instant>,
+    /// When the next silence grows by a step.
+    next_step_at: Option<Instant>,
+}
+
+impl SilenceTimer {
+    fn measure(&mut self, silent: BTreeSet<ClusterName>, now: Instant) -> Silences {
+        self.since.retain(|cluster, _| silent.contains(cluster));
+        self.next_step_at = None;
+
+        let mut silences = Silences::new();
+        for cluster in silent {
+            let since = *self.since.entry(cluster.clone()).or_insert(now);
+            let steps = (now - since).min(SILENCE_MAX).as_secs() / SILENCE_STEP.as_secs();
+            let silence = Duration::from_secs(steps * SILENCE_STEP.as_secs());
+            let step_at = (silence < SILENCE_MAX).then(|| since + silence + SILENCE_STEP);
+            self.next_step_at = self.next_step_at.into_iter().chain(step_at).min();
+            silences.insert(cluster, silence);
+        }
+        silences
+    }
+
+    async fn wait_for_step(&self) {
+        match self.next_step_at {
+            Some(at) => sleep_until(at).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
 impl ViewInputs {
     /// Reads the inputs, and records the changes since `before` in the history.
-    fn sources(&mut self, before: Option<&ViewSources>) -> ViewSources {
+    fn sources(&mut self, before: Option<&ViewSources>, timer: &mut SilenceTimer) -> ViewSources {
         let registry = self.registry.borrow_and_update().clone();
         let status = self.status.borrow_and_update().clone();
         let agreement = status.freshness(&registry);
@@ -87,7 +127,10 @@ impl ViewInputs {
             has_portable_affinity: *self.has_portable_affinity.borrow_and_update(),
             forwarders: self.forwarders.clone(),
             agreement,
+            shut_out: *self.shut_out.borrow_and_update(),
+            silences: Arc::default(),
         };
+        sources.silences = Arc::new(timer.measure(sources.silent_clusters(), Instant::now()));
 
         let mut history = self.history.borrow().clone();
         history.record(before, &sources, SystemTime::now().into());
@@ -105,7 +148,8 @@ impl ViewInputs {
             changed = self.targets.changed() => changed,
             changed = self.health.changed() => changed,
             changed = self.status.changed() => changed,
-            // This input ends when its value is final.
+            // These inputs end when their values are final.
+            Ok(()) = self.shut_out.changed() => Ok(()),
             Ok(()) = self.has_portable_affinity.changed() => Ok(()),
         };
         changed.is_ok()
@@ -116,7 +160,8 @@ impl ViewInputs {
 /// batched into the next one; an unchanged view is not published.
 #[must_use]
 pub fn start(mut inputs: ViewInputs, shutdown: CancellationToken) -> watch::Receiver<Arc<View>> {
-    let mut builder = Builder::new(inputs.sources(None));
+    let mut silences = SilenceTimer::default();
+    let mut builder = Builder::new(inputs.sources(None, &mut silences));
     let (publish, view) = watch::channel(builder.view().clone());
     tokio::spawn(async move {
         let mut deadlines = interval(DEADLINE_CHECK_INTERVAL);
@@ -125,13 +170,34 @@ pub fn start(mut inputs: ViewInputs, shutdown: CancellationToken) -> watch::Rece
             let before = tokio::select! {
                 () = shutdown.cancelled() => return,
                 alive = inputs.changed() => if alive { Some(builder.sources()) } else { return },
+                () = silences.wait_for_step() => Some(builder.sources()),
                 _ = deadlines.tick() => if builder.sources().history.has_deadlines() { None } else { continue },
             };
-            let sources = inputs.sources(before);
+            let sources = inputs.sources(before, &mut silences);
             if let Some(next) = builder.build_if_changed(sources) {
                 publish.send_replace(next);
             }
         }
     });
     view
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_grows_in_steps_up_to_its_limit_and_begins_anew_after_a_sign_of_life() {
+        let far: ClusterName = "far".parse().expect("valid");
+        let silent = || BTreeSet::from([far.clone()]);
+        let mut timer = SilenceTimer::default();
+        let began = Instant::now();
+        while timer.measure(silent(), Instant::now())[&far] < SILENCE_MAX {
+            timer.wait_for_step().await;
+        }
+        assert_eq!((began.elapsed(), timer.next_step_at), (SILENCE_MAX, None));
+
+        assert!(timer.measure(BTreeSet::new(), Instant::now()).is_empty());
+        assert_eq!(timer.measure(silent(), Instant::now())[&far], Duration::ZERO);
+    }
 }

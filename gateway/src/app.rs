@@ -20,7 +20,7 @@ use futures_util::future::OptionFuture;
 use infrastructure::watch_infrastructure;
 use inputs::{
     bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_certificates,
-    watch_services,
+    watch_services, watch_shut_out,
 };
 use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
@@ -106,12 +106,13 @@ async fn serve_membership(
     if stop.run_until_cancelled(Box::pin(join_again(&gateway.state, join))).await.is_some() {
         tracing::warn!("this gateway has joined again with new keys; restarting");
         shutdown.cancel();
-        gateway.finish().await;
+        let drain = gateway.context.config.drain;
+        gateway.finish(drain).await;
         return Ok(if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) });
     }
     tracing::info!("stopping");
-    gateway.leave().await;
-    gateway.finish().await;
+    let drain = gateway.leave().await;
+    gateway.finish(drain).await;
     Ok(ControlFlow::Break(()))
 }
 
@@ -139,8 +140,9 @@ struct GatewayContext {
     knowledge: watch::Sender<Knowledge>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// The listeners for clients without a sidecar, and the token that drains them at the shutdown or before it.
-    client_tasks: TaskTracker,
+    /// The listeners that carry calls.
+    listener_tasks: TaskTracker,
+    /// Drains the listeners for clients without a sidecar, at the shutdown or before it.
     close_client_ports: CancellationToken,
 }
 
@@ -181,7 +183,8 @@ impl RunningGateway {
         let quotas = Quotas::new(handle.status());
         let (peer_table, peers) = watch::channel(Arc::default());
         start_registry_tasks(&handle, member.node, (&config, &catalog, &peers), &tasks, &shutdown);
-        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
+        let shut_out = watch_shut_out(standing.clone(), identity.clone());
+        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health, shut_out)?;
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 
@@ -254,7 +257,7 @@ impl GatewayContext {
             sources: SidecarSources::default(),
             knowledge: watch::Sender::new(Knowledge::Incomplete),
             tasks,
-            client_tasks: TaskTracker::new(),
+            listener_tasks: TaskTracker::new(),
             close_client_ports: shutdown.child_token(),
             shutdown,
         }
@@ -316,7 +319,7 @@ impl GatewayContext {
         let gateway = self.config.gateway.clone();
         let siblings = state.pod.as_ref().map(|pod| pod.siblings.clone());
         let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server, relay };
-        self.tasks.spawn(listener.serve(self.plane.clone(), targets, dialed, self.shutdown.clone()));
+        self.listener_tasks.spawn(listener.serve(self.plane.clone(), targets, dialed, self.shutdown.clone()));
     }
 
     /// Starts the Kubernetes tasks: inviting sibling gateways, injecting sidecars and, on the leader, writing objects.
@@ -338,7 +341,9 @@ impl GatewayContext {
         let unusable_secrets = match self.config.ingress {
             None => {
                 plugins::wait_for_ingress_programs(&self.plane, &state.fetched.problems).await;
-                pod.serve_ingress(&self.plane, proxies, state.certificates.clone(), &self.tasks, &self.shutdown).await
+                let certificates = state.certificates.clone();
+                pod.serve_ingress(&self.plane, proxies, certificates, &self.listener_tasks, &self.close_client_ports)
+                    .await
             }
             Some(_) => watch::Sender::default().subscribe(),
         };
@@ -404,7 +409,7 @@ impl GatewayContext {
             &self.tasks,
             self.shutdown.clone(),
         );
-        self.tasks.spawn(listener.serve(self.plane.clone(), server, outbound, self.shutdown.clone()));
+        self.listener_tasks.spawn(listener.serve(self.plane.clone(), server, outbound, self.shutdown.clone()));
     }
 
     /// Serves DNS, the forward proxy and the virtual addresses for clients without a sidecar, and the ingress.
@@ -433,8 +438,8 @@ impl GatewayContext {
         let bind = async || BoundListener::bind(self.config.listen.egress, self.plane.clone(), role.clone());
         let egress = retry_while_in_use(bind).await?;
         let trusted = &self.config.trusted_proxies;
-        self.client_tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.close_client_ports.clone()));
-        self.client_tasks.spawn(vips.run(self.close_client_ports.clone()));
+        self.listener_tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.close_client_ports.clone()));
+        self.listener_tasks.spawn(vips.run(self.close_client_ports.clone()));
         let extending =
             plugins::run(self.plane.clone(), fetched.programs.clone(), self.config.objects.plugin_memory.get());
         // Plug-ins run until the runtime ends, because requests still arrive after the shutdown has begun.
@@ -447,7 +452,7 @@ impl GatewayContext {
                 proxies,
                 certificates.clone(),
                 &self.plane,
-                &self.client_tasks,
+                &self.listener_tasks,
                 &self.close_client_ports,
             )
             .await?;

@@ -405,7 +405,7 @@ impl Facts<'_> {
             if let Some(confinement) = self.confinement().filter(|_| !stays && result.upstream.is_empty()) {
                 let without = self.asked.without.as_ref().map(|lost| format!("without {lost}, ")).unwrap_or_default();
                 let text = format!("{without}no instance may take the call: {confinement}; ready: {}", ready());
-                return Bad(text, WITHIN_RESIDENCY.to_owned());
+                return Bad(text, confinement.standby_remedy().unwrap_or_else(|| WITHIN_RESIDENCY.to_owned()));
             }
             if let Some(lost) = self.asked.without.as_ref().filter(|_| result.upstream.is_empty()) {
                 let remedy =

@@ -37,7 +37,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};
 use isthmus_settings::registry::GatewayAddresses;
 pub(crate) use outbound::Outbound;
-pub(crate) use relay::{AttachedGateways, Relay, RelayHop, RelayService};
+pub(crate) use relay::{AttachedGateways, RETIRE_TICKET, Relay, RelayHop, RelayService};
 pub(crate) use settings::PathSettings;
 use tokio::sync::watch;
 pub(crate) use watchers::{InboundStreams, WatcherStreams, Watchers};

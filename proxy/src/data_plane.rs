@@ -1,5 +1,6 @@
 //! State shared by all listeners: the view, the identity, and the pools and counters that outlive requests.
 
+mod drain;
 mod upkeep;
 
 use std::collections::BTreeSet;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+pub use drain::{DrainPhase, GatewayDrain, SessionAdmission};
 use http::HeaderValue;
 use ipnet::IpNet;
 use isthmus_identity::tls::LiveIdentity;
@@ -95,6 +97,7 @@ struct DataPlaneState {
     /// The number of requests handled on the caller's side.
     calls: AtomicU64,
     is_shutdown_announced: AtomicBool,
+    drain: GatewayDrain,
     empty_services: EmptyServices,
     sessions: session::SessionPool,
     served_sessions: Arc<ServedSessions>,
@@ -206,6 +209,7 @@ impl DataPlane {
             observer,
             calls,
             is_shutdown_announced: AtomicBool::new(false),
+            drain: GatewayDrain::default(),
             empty_services: EmptyServices::default(),
             sessions,
             served_sessions: Arc::default(),
@@ -339,15 +343,6 @@ impl DataPlane {
 
     pub(crate) fn count_call(&self) {
         self.0.calls.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Tells HTTP/1 clients in each further response to connect anew. The listeners stay open.
-    pub fn announce_shutdown(&self) {
-        self.0.is_shutdown_announced.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_shutdown_announced(&self) -> bool {
-        self.0.is_shutdown_announced.load(Ordering::Relaxed)
     }
 
     /// Resolves when no request has begun on the caller's side for `pause`.

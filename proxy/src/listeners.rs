@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_plane::DataPlane;
-use crate::net::accept::{AddressKind, BindError, LimitedListener};
+use crate::net::accept::{AcceptedConnection, AddressKind, BindError, LimitedListener};
 use crate::net::limits::{ConnectionLimit, ListenerLimits};
 use crate::pipeline::context::Listener;
 pub use crate::pipeline::context::{
@@ -118,7 +118,10 @@ impl BoundListener {
         }
         let workload = if let ListenerRole::Inbound(workload) = &role { Some(workload.address) } else { None };
         let listener = Arc::new(Listener::new(&plane, role, trusted_proxies, port));
-        let handle = |accepted| {
+        let handle = |mut accepted: AcceptedConnection| {
+            if let Some(drain) = plane.gateway_drain() {
+                accepted.life = accepted.life.listed_in(drain.connections());
+            }
             let is_ready = ready.as_ref().is_none_or(|ready| *ready.borrow());
             listener.clone().serve_connection(plane.clone(), is_ready, accepted)
         };

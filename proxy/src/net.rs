@@ -9,6 +9,7 @@ pub(crate) mod grpc;
 pub mod handshake;
 pub mod limits;
 pub(crate) mod movable;
+pub mod open_connections;
 pub(crate) mod original_source;
 pub mod ports;
 pub mod preface;

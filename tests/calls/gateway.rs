@@ -138,6 +138,7 @@ impl Gateway {
             has_brownout_failover: true,
             has_overload_protection: true,
             has_portable_affinity: fixed(true),
+            shut_out: fixed(None),
             health_path: None,
             residency: self.member.config.data_residency.clone(),
             forwarders: Default::default(),

@@ -9,7 +9,7 @@ use crate::clock::{environment, faketime_library, set_clock};
 use crate::edge::run;
 use crate::federation::{Cluster, federate, is_ok, metric, port, settled, text};
 use crate::recovery::wait_for_problem_text;
-use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call};
+use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, application, call};
 
 const RECOVER: &str = "registry recover --config gateway.yaml";
 const DISCARD: &str = "registry discard --config gateway.yaml";
@@ -91,6 +91,30 @@ async fn end_of_the_root_is_announced_until_it_is_rotated() {
     east.ask(["ca", "rotate"]).await;
     assert_eq!(expiring_roots(&east).await, Some(0.0));
     assert!(!problems(&east).await.contains("certificate"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime, openssl, a full run"]
+async fn standby_stays_closed_after_the_root_has_expired() {
+    let [east, west] = federation(["us-east", "us-west"]).await;
+    let mut instances = Vec::new();
+    for (cluster, priority) in [(&east, 1), (&west, 2)] {
+        instances.push(application(cluster, "reviews", cluster.host(10)).await);
+        let rest = format!("instances: [{}], priority: {priority}", cluster.host(10));
+        cluster.write("reviews.yaml", &format!("{{service: shop/reviews, ports: {{http: {HTTP}}}, {rest}}}"));
+    }
+    answers_from(west.at(port::EGRESS), "reviews", "us-east").await;
+
+    set_clock(&east, "+182d").await;
+    wait_for_problem_text(&west, "root certificate has expired").await;
+    wait_until("the refusal to name the cause", async || match call(west.at(port::EGRESS), "reviews").await {
+        Ok(story) => {
+            assert_eq!(story["cluster"], "us-east");
+            false
+        }
+        Err(why) => why.contains("are no longer valid, so it cannot tell whether us-east is down"),
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use isthmus_tests::harness::{http, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use tokio::time::interval;
 
 use crate::federation::{Cluster, host, metric, port, settled, start};
@@ -97,10 +96,9 @@ async fn draining_gateway_exits_when_its_last_tunnel_closes() {
     let mut lines = BufReader::new(tunnel.expect("a tunnel")).lines();
     lines.next_line().await.expect("it is open").expect("a greeting");
 
-    // The gateway accepts no new connections, and the tunnel outlasts anything else that could delay the shutdown.
+    // The tunnel outlasts anything else that could delay the shutdown.
     west.process().terminate().expect("it runs");
-    let closed = async || TcpStream::connect(west.at(port::EAST_WEST)).await.is_err();
-    wait_until("the gateway to take nothing new", closed).await;
+    west.process().wait_for_output("while the open ones drain").await;
     let mut turn = interval(Duration::from_millis(100));
     for _ in 0..MESSAGES {
         turn.tick().await;

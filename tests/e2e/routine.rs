@@ -93,7 +93,7 @@ async fn a_stopping_gateway_passes_a_last_request_to_another_cluster() {
     client.peek(&mut [0]).await.expect("a response");
 
     east.process().terminate().expect("it ran");
-    wait_until("the port to close", async || TcpStream::connect(proxy).await.is_err()).await;
+    east.process().wait_for_output("while the open ones drain").await;
     TcpStream::connect(east.at(port::EAST_WEST)).await.expect("other clusters still reach the only gateway");
     client.write_all(request.as_bytes()).await.expect("written");
 

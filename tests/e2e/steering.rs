@@ -9,6 +9,7 @@ mod overload;
 mod promotion;
 mod rehearsal;
 mod residency;
+mod standby;
 
 use std::fs;
 use std::net::SocketAddr;

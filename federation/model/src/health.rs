@@ -1,6 +1,7 @@
 //! The state that gateways exchange outside Raft: liveness, capacity, and the paths between them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -227,3 +228,27 @@ pub struct ReplicaFreshness {
     /// The last time that this gateway knew a quorum to back its state; `None` while a quorum does.
     pub stale_since: Option<UnixMillis>,
 }
+
+/// The reason why no other cluster accepts this gateway. Their silence then says nothing about their health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShutOut {
+    /// Its cluster is fenced.
+    Fenced,
+    /// It was removed, or its cluster has left.
+    Removed,
+    /// Its certificates or their root have expired, or that root was replaced.
+    Expired,
+}
+
+impl fmt::Display for ShutOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Fenced => "this cluster is fenced",
+            Self::Removed => "this cluster's gateway is no member of the federation",
+            Self::Expired => "the certificates of this cluster's gateway, or their root, are no longer valid",
+        })
+    }
+}
+
+/// The time for which no gateway has heard from each lost cluster.
+pub type Silences = BTreeMap<ClusterName, Duration>;

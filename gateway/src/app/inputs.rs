@@ -1,17 +1,19 @@
 //! Builds the inputs of the replica, the service source and the data plane from the gateway's configuration.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDirError;
 use isthmus_federation::member::EnrolledGateway;
-use isthmus_federation::own_identity::PeerDialOptions;
+use isthmus_federation::own_identity::{IdentityStatus, PeerDialOptions};
 use isthmus_federation::{Handle, ReplicaOptions, publish};
-use isthmus_identity::LiveIdentity;
+use isthmus_identity::{LiveIdentity, clock};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::decision::host_access::ClusterInfrastructure;
-use isthmus_model::health::{LocalHealth, PeerTable};
+use isthmus_model::health::{LocalHealth, PeerTable, ShutOut};
+use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
@@ -88,6 +90,36 @@ pub(super) fn readmission_paths(
 
 pub(super) type SharedWatch<T> = watch::Receiver<Arc<T>>;
 
+/// Publishes why other clusters refuse this gateway, until its identity's task ends.
+pub(super) fn watch_shut_out(
+    mut standing: watch::Receiver<IdentityStatus>,
+    identity: LiveIdentity,
+) -> watch::Receiver<Option<ShutOut>> {
+    let status = standing.borrow_and_update().clone();
+    let (publish, shut_out) = watch::channel(why_shut_out(&status));
+    tokio::spawn(async move {
+        loop {
+            let valid_for = identity.lifetime().and_then(|(_, end)| end.duration_since(clock::now()).ok());
+            tokio::select! {
+                changed = standing.changed() => if changed.is_err() { return },
+                () = clock::pause(valid_for.unwrap_or(Duration::MAX)) => {}
+            }
+            let status = standing.borrow_and_update().clone();
+            let why = why_shut_out(&status);
+            publish.send_if_modified(|known| std::mem::replace(known, why) != why);
+        }
+    });
+    shut_out
+}
+
+fn why_shut_out(status: &IdentityStatus) -> Option<ShutOut> {
+    match status.refusal {
+        Some(Refusal::Fenced { .. }) => Some(ShutOut::Fenced),
+        Some(_) => Some(ShutOut::Removed),
+        None => status.problem(clock::now().into()).map(|_| ShutOut::Expired),
+    }
+}
+
 /// Collects the inputs of the view.
 pub(super) fn view_inputs(
     config: &GatewayConfig,
@@ -96,6 +128,7 @@ pub(super) fn view_inputs(
     peers: &SharedWatch<PeerTable>,
     paths: &PathTable,
     health: SharedWatch<LocalHealth>,
+    shut_out: watch::Receiver<Option<ShutOut>>,
 ) -> Result<publish::ViewInputs, DataDirError> {
     Ok(publish::ViewInputs {
         site: Arc::new(config.site()),
@@ -109,6 +142,7 @@ pub(super) fn view_inputs(
         residency: config.data_residency.clone(),
         has_portable_affinity: isthmus_federation::affinity::watch_switch(handle, member),
         forwarders: Arc::new(config.objects.trusted_forwarders()),
+        shut_out,
         registry: handle.registry(),
         catalog: catalog.clone(),
         peers: peers.clone(),

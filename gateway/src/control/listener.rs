@@ -9,6 +9,7 @@ use isthmus_identity::ClientAuth;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Site;
 use isthmus_proxy::DataPlane;
+use isthmus_proxy::data_plane::SessionAdmission;
 use isthmus_proxy::metrics::{Direction, FailureReason};
 use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
 use isthmus_proxy::net::handshake;
@@ -72,6 +73,8 @@ impl ControlListener {
                 let read = opening.rest();
                 let cluster = remote_cluster_of_sni(&name, &plane.view().site);
                 if let Some(cluster) = cluster {
+                    let admission = plane.admit_session(&name, &mut stream).await;
+                    let SessionAdmission::Admitted(_listed) = admission else { return None };
                     Box::pin(outbound.forward(&cluster, (stream, peer), read, pending)).await;
                     return Some(());
                 }

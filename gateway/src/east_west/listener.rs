@@ -16,6 +16,7 @@ use isthmus_model::decision::affinity::{group_score, score};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Service, View};
+use isthmus_proxy::data_plane::{GatewayDrain, SessionAdmission};
 use isthmus_proxy::http::h2::SESSION_ALPN;
 use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
 use isthmus_proxy::listeners::serve_terminated;
@@ -23,6 +24,7 @@ use isthmus_proxy::metrics::{Direction, FailureReason};
 use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener, Tasks};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits, PendingConnection};
+use isthmus_proxy::net::open_connections::OpenConnections;
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, ok_or_count_failure};
 use isthmus_proxy::net::send_queue::TunableStream;
 use isthmus_proxy::net::socket::{self, Prefixed, set_user_timeout};
@@ -99,6 +101,8 @@ struct ListenerState {
     /// The PROXY protocol settings for relayed connections, which always start with a PROXY header.
     relays: LoadBalancers,
     load: SessionCounts,
+    /// The sessions whose TLS this gateway terminates.
+    terminated: OpenConnections,
     /// TLS that requires a client certificate: for other gateways, and for sessions that are terminated here.
     known: TlsAcceptor,
     /// TLS for joining gateways, which have no certificate yet.
@@ -141,6 +145,7 @@ impl EastWestListener {
             known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[SESSION_ALPN, ALPN_H2])),
             newcomers: TlsAcceptor::from(identity.server_config(ClientAuth::None, &[ALPN_H2])),
             load: SessionCounts::default(),
+            terminated: OpenConnections::default(),
             load_balancers: self.load_balancers,
             relays: LoadBalancers::new(&[IpNet::V4(Default::default()), IpNet::V6(Default::default())], "relayed"),
             plane,
@@ -167,6 +172,7 @@ impl EastWestListener {
         tokio::select! {
             _ = async { tokio::join!(accepting, shared.clone().serve_relayed(connections, limit)) } => {}
             () = retiring => {}
+            () = shared.follow_drain() => {}
         }
     }
 }
@@ -196,6 +202,8 @@ impl ListenerState {
     async fn serve_connection(&self, mut admitted: AdmittedConnection) {
         let Some((ClientHello { sni, bytes }, pending)) = self.read_preface(&mut admitted).await else { return };
         let EastWestTargets { gateway: own, gateway_server, newcomer_server, relay, .. } = &self.targets;
+        let admission = self.plane.admit_session(&sni, &mut admitted.stream).await;
+        let SessionAdmission::Admitted(_listed) = admission else { return };
         let target = SniTarget::from_server_name(&sni, &self.plane.view());
         // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
         match target {
@@ -284,9 +292,21 @@ impl ListenerState {
         self.plane.metrics()
     }
 
-    /// Asks this cluster's sidecars to end the sessions that pass through this gateway. Remote callers cannot detect
-    /// that this gateway stops if another gateway shares its address.
+    /// Ends the open sessions, also relayed ones, in each round of a drain that goes on accepting. Never returns.
+    async fn follow_drain(&self) {
+        if let Some(mut rounds) = self.plane.gateway_drain().map(GatewayDrain::watch_retirements) {
+            while rounds.changed().await.is_ok() {
+                self.targets.relay.retire_sessions();
+                self.retire_sessions().await;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Ends the sessions that this gateway terminates, and asks this cluster's sidecars to end those that pass through
+    /// it. Remote callers cannot detect that this gateway stops if another gateway shares its address.
     async fn retire_sessions(&self) {
+        self.terminated.retire();
         let sidecars = self.load.addresses().into_iter().filter(|address| address.port() != 0);
         let retire = |sidecar| self.plane.retire_sessions(sidecar).map(drop);
         futures_util::stream::iter(sidecars).for_each_concurrent(RETIRE_CONCURRENCY_MAX, retire).await;
@@ -428,7 +448,8 @@ impl ListenerState {
         if relayed.is_some() && self.plane.identity().peer(tls.get_ref().1).is_some_and(is_own) {
             return self.metrics().count_failed_handshake(FailureReason::Identity);
         }
-        serve_terminated(tls, self.plane.clone(), peer, relayed.unwrap_or_else(|| self.shutdown.clone())).await;
+        let session = self.terminated.register(relayed.as_ref().unwrap_or(&self.shutdown));
+        serve_terminated(tls, self.plane.clone(), peer, session.drain().clone()).await;
     }
 }
 

@@ -32,7 +32,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::machine::{AttachmentTerms, LinkEvent, RelayKey};
 use super::task::EventSender;
-use crate::paths::GatewayConnector;
+use crate::paths::{GatewayConnector, RETIRE_TICKET};
 
 /// TCP keepalive for an unused dial-back connection. Some NATs drop an idle flow after seconds.
 const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
@@ -60,7 +60,7 @@ pub(crate) struct DialBackReceiver {
     /// The connections on which a relay has begun to send, each with a token that is cancelled when its session should
     /// move to another connection.
     pub(crate) connections: mpsc::Receiver<(TcpStream, CancellationToken)>,
-    /// Changes when a relay stops.
+    /// Changes when a relay stops, and in each round of its drain.
     pub(crate) relay_stopped: watch::Receiver<()>,
 }
 
@@ -181,6 +181,10 @@ impl Attacher {
         waiting: &mut JoinSet<()>,
     ) -> Result<(), Status> {
         while let Some(order) = orders.message().await? {
+            if order.ticket == RETIRE_TICKET {
+                self.relay_stopped.send_replace(());
+                continue;
+            }
             let Ok(ticket) = order.ticket.parse::<Label>() else {
                 self.drain_tokens.lock().remove(&relay.cluster).inspect(CancellationToken::cancel);
                 self.relay_stopped.send_replace(());

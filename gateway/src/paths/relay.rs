@@ -40,6 +40,9 @@ const LIMITS: ListenerLimits = ListenerLimits { total: 32_768, ..ListenerLimits:
 const PER_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 16_384, total_max: LIMITS.total };
 const PER_SOURCE_AND_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 8_192, total_max: LIMITS.total };
 
+/// The ticket by which a draining relay asks an attached gateway to end its sessions. A real ticket is longer.
+pub(crate) const RETIRE_TICKET: &str = "retire";
+
 pub(crate) type AttachedGateways = BTreeMap<NodeId, Arc<RelayAttachment>>;
 
 /// Forwards connections to the gateways that are attached to this gateway. Clones share the state.
@@ -105,6 +108,14 @@ impl Relay {
             .ok_or_else(|| io::Error::other("the target gateway is not attached to this relay"))?
             .take_connection(None)
             .await
+    }
+
+    /// Asks the attached gateways to end their sessions, which this relay cannot read. They stay attached.
+    pub(crate) fn retire_sessions(&self) {
+        let attachments = self.0.attachments.borrow().clone();
+        for attachment in attachments.values() {
+            attachment.retire_sessions();
+        }
     }
 
     /// Ends the connections to gateways that are fenced, have left, or were replaced. Runs for ever.

@@ -218,6 +218,8 @@ impl World {
             has_overload_protection: true,
             health_path: None,
             residency: config.data_residency.clone(),
+            shut_out: None,
+            silences: Default::default(),
             forwarders: Arc::default(),
             agreement: ReplicaFreshness { leader: None, stale_since: None },
         };

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::traffic::Keepalive;
@@ -23,6 +24,7 @@ use super::tcp::{TcpStream, simulated_network};
 use crate::memory;
 use crate::metrics::{Direction, FailureReason, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
+use crate::net::open_connections::{OpenConnection, OpenConnections};
 use crate::net::send_queue::limit_unsent;
 use crate::net::socket::enable_keepalive;
 use crate::on_wake::OnWake;
@@ -127,6 +129,8 @@ pub struct Lifetime {
     pub(crate) close_pending: CancellationToken,
     stop: CancellationToken,
     tasks: TaskTracker,
+    /// The entry of the one connection that these tasks serve, if it is listed. Each task keeps it.
+    listed: Option<Arc<OpenConnection>>,
 }
 
 /// Waits for the tasks of a [`Lifetime`]. Dropping it drops them, so that they also end when the wait is
@@ -138,18 +142,26 @@ pub struct Tasks {
 }
 
 impl Lifetime {
+    /// Returns the lifetime of one connection, which is in `list` while the result or a task of it exists.
+    pub(crate) fn listed_in(self, list: &OpenConnections) -> Self {
+        let listed = list.register(&self.drain);
+        Self { drain: listed.drain().clone(), listed: Some(Arc::new(listed)), ..self }
+    }
+
     /// Runs `task` until it ends or is stopped.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed first: spawning moves a future a few times, and an async block has room for it twice. One type for all
         // also means that the code that runs tasks is compiled once.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
         let stop = OnWake::new(self.stop.clone().cancelled_owned());
+        let listed = self.listed.clone();
         workers::spawn(self.tasks.track_future(async move {
             tokio::select! {
                 biased;
                 () = task => {}
                 () = stop => {}
             }
+            drop(listed);
         }));
     }
 }
@@ -162,7 +174,7 @@ impl Tasks {
         let tasks = TaskTracker::new();
         Self {
             _stop: stop.clone().drop_guard(),
-            life: Lifetime { drain, close_pending: CancellationToken::new(), stop, tasks },
+            life: Lifetime { drain, close_pending: CancellationToken::new(), stop, tasks, listed: None },
         }
     }
 

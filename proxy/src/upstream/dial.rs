@@ -4,27 +4,28 @@
 //! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
 //! refusal wait for the SETTINGS, see [`Lease::wait_for_settings`](super::session::Lease::wait_for_settings).
 
+mod error;
 mod first_message;
 mod moves;
 
 use std::future::pending;
 use std::io;
-use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+pub use error::DialError;
 pub(super) use first_message::FirstMessage;
 use first_message::FirstMessageStream;
+use isthmus_identity::TlsPeer;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_identity::tls::dial::{ConnectRtt, DialCandidate, DialFailure, RELAYED_HEDGE_DELAY_MIN, dial};
-use isthmus_identity::{TlsPeer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
+use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
-use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_model::view::{Site, View};
@@ -43,13 +44,12 @@ use crate::http::h2::flow::{LastLongStream, SessionFlow};
 use crate::http::h2::signals::Signals;
 use crate::http::h2::successor::{SESSION_ALPN, session_key};
 use crate::http::server::{SESSION_LIVENESS_TIMEOUT, SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
-use crate::metrics::{FailureReason, Metrics};
+use crate::metrics::Metrics;
 use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::movable::Movable;
 use crate::net::send_queue::TunableStream;
 use crate::net::socket::{BoxedStream, connect_with, cut_when_revoked, set_user_timeout};
 use crate::net::tcp::TcpStream;
-use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
 const SERVER_NAME_LEN_MAX: usize = 253;
@@ -62,69 +62,6 @@ const VIEW_UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How long a connect may take before the fallback gateways are dialed too. Longer than nearly every round trip.
 const FALLBACK_DELAY: Duration = Duration::from_millis(500);
-
-/// Why a session could not be opened.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum DialError {
-    /// TCP failed.
-    #[error("cannot connect to {0}: {1}")]
-    Connect(SocketAddr, Arc<io::Error>),
-    /// TLS failed: a certificate is untrusted or missing, or the peer does not speak HTTP/2.
-    #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
-    Tls(SocketAddr, Arc<io::Error>),
-    /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next
-    /// hop.
-    #[error(
-        "no session with {0}: the connection was closed during the handshake; if that address is a proxy, check its next hop"
-    )]
-    Closed(SocketAddr),
-    /// The dial timed out. Holds the address, the elapsed seconds, and a text that says how far the dial got.
-    #[error("no session with {0} within {1} s: {2}")]
-    TimedOut(SocketAddr, u64, &'static str),
-    /// The handshake timed out, while other instances behind the same gateway respond.
-    #[error("an instance behind {0} does not answer the handshake")]
-    InstanceTimedOut(SocketAddr),
-    /// The peer's identity is not authorized to serve the service.
-    #[error("the peer at {0} is {1}, which may not serve the service; check the service account of its instances")]
-    Identity(SocketAddr, Arc<SpiffeId>),
-    /// Nothing was dialed, because this cluster's gateway and its earlier sessions were refused.
-    #[error("cluster {0} keeps refusing this cluster's connections; see `isthmus problem list`")]
-    Suspended(ClusterName),
-    /// The pool is full of busy sessions.
-    #[error("the session pool is full: {DESTINATIONS_MAX} destinations have sessions in use")]
-    PoolFull,
-    /// The process is ending.
-    #[error("the dial was abandoned")]
-    Abandoned,
-}
-
-impl DialError {
-    fn of_handshake(address: SocketAddr, error: io::Error) -> Self {
-        match VerifyError::find_in(&error) {
-            Some(VerifyError::Unexpected(id)) => Self::Identity(address, Arc::new(id.clone())),
-            // rustls shows this error only in its debug format.
-            Some(refusal) => Self::Tls(address, Arc::new(io::Error::other(refusal.clone()))),
-            None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => Self::Closed(address),
-            None => Self::Tls(address, Arc::new(error)),
-        }
-    }
-
-    /// Whether the peer did not answer in time.
-    #[must_use]
-    pub fn is_timeout(&self) -> bool {
-        matches!(self, Self::TimedOut(..) | Self::InstanceTimedOut(_))
-    }
-
-    pub(super) fn failure_reason(&self) -> FailureReason {
-        match self {
-            Self::Connect(..) => FailureReason::Connect,
-            Self::Tls(..) | Self::Closed(_) | Self::Suspended(_) => FailureReason::Tls,
-            Self::TimedOut(..) | Self::InstanceTimedOut(_) => FailureReason::Timeout,
-            Self::Identity(..) => FailureReason::Identity,
-            Self::PoolFull | Self::Abandoned => FailureReason::Total,
-        }
-    }
-}
 
 /// Whether a peer with this `id` is authorized to serve `destination` (secure naming).
 pub(super) fn may_answer(destination: &Upstream, site: &Site, id: &SpiffeId) -> bool {
@@ -444,6 +381,8 @@ async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::
 
 #[cfg(test)]
 mod tests {
+    use isthmus_identity::VerifyError;
+
     use super::*;
     use crate::upstream::balance::tests::{PORT, remote, service};
 

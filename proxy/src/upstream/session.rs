@@ -77,6 +77,18 @@ pub(crate) enum RequiredAnswer {
     FromAddress { since: Instant },
 }
 
+/// The result of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProbeAnswer {
+    Alive,
+    /// The peer is up, and refuses this data plane.
+    Refused,
+    /// A gateway on the way is up, and about to restart. Anybody on the path could have said so.
+    Restarting,
+    /// No session could be opened.
+    Failed,
+}
+
 /// A data plane, and the service that it is called for.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionTarget<'a> {
@@ -186,14 +198,33 @@ impl SessionPool {
         required: RequiredAnswer,
         stall_signal: &StallSignal,
     ) -> bool {
+        self.probe(callee, required, stall_signal).await == ProbeAnswer::Alive
+    }
+
+    /// Whether this data plane's own certificate is valid, without which no peer answers it.
+    pub(crate) fn has_valid_certificate(&self) -> bool {
+        self.0.identity.is_valid()
+    }
+
+    /// Like [`is_alive`](Self::is_alive), with the reason for a failure.
+    pub(crate) async fn probe(
+        &self,
+        callee: SessionTarget<'_>,
+        required: RequiredAnswer,
+        stall_signal: &StallSignal,
+    ) -> ProbeAnswer {
         loop {
-            let Ok(lease) = self.lease(callee, false, stall_signal).await else { return false };
+            let lease = match self.lease(callee, false, stall_signal).await {
+                Ok(lease) => lease,
+                Err(DialError::Restarting(_)) => return ProbeAnswer::Restarting,
+                Err(_) => return ProbeAnswer::Failed,
+            };
             let has_answered = match required {
                 RequiredAnswer::FromSession { since } => lease.has_answered_since(since),
                 RequiredAnswer::FromAddress { since } => self.has_answered_since(callee.key, since),
             };
             if has_answered && !lease.liveness().is_unconfirmed() {
-                return true;
+                return ProbeAnswer::Alive;
             }
 
             lease.liveness().request_ping();
@@ -201,7 +232,7 @@ impl SessionPool {
             sleep(ANSWER_POLL_INTERVAL).await;
             // Otherwise each poll would dial a further session.
             if *first_message.borrow() == FirstMessage::Refusal {
-                return false;
+                return ProbeAnswer::Refused;
             }
         }
     }

@@ -133,6 +133,8 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         has_overload_protection: true,
         health_path: None,
         residency: Default::default(),
+        shut_out: None,
+        silences: Default::default(),
         forwarders: Arc::default(),
         agreement: ReplicaFreshness::default(),
         targets: Default::default(),

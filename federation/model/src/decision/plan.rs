@@ -334,8 +334,8 @@ pub fn uses_export_steering(service: &Service, port: u16) -> bool {
     policy.shares.is_empty() && policy.next_region.is_none()
 }
 
-/// Whether `cluster`, or the local one for `None`, is the standby of a site that data residency excludes.
-fn is_closed_by_residency(service: &Service, port: u16, cluster: Option<&ClusterName>) -> bool {
+/// Whether `cluster`, or the local one for `None`, is the standby of a site that this cluster cannot call.
+fn is_closed_standby(service: &Service, port: u16, cluster: Option<&ClusterName>) -> bool {
     service.confinement.as_ref().is_some_and(|confinement| confinement.is_closed(cluster))
         && service.is_split_across_clusters()
         && uses_export_steering(service, port)
@@ -379,7 +379,7 @@ fn candidates(
     probes: Probes,
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<PlanCandidate> {
-    let is_offered = service.offers_local_instances() && !is_closed_by_residency(service, port, None);
+    let is_offered = service.offers_local_instances() && !is_closed_standby(service, port, None);
     let local = service
         .endpoints
         .iter()
@@ -406,7 +406,7 @@ fn candidates(
         })
     });
     let remote = service.remotes.iter().filter(|backend| backend.ports.contains(&port));
-    let remote = remote.filter(|backend| !is_closed_by_residency(service, port, Some(&backend.cluster.name)));
+    let remote = remote.filter(|backend| !is_closed_standby(service, port, Some(&backend.cluster.name)));
     let remote = remote.filter_map(|backend| Some((share_of(Some(&backend.cluster.locality))?, backend)));
     let remote = remote.flat_map(|(share, backend)| remote::remote_candidates(service, port, share, backend, usable));
     let mut all: Vec<PlanCandidate> = local.chain(remote).collect();

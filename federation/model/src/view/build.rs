@@ -1,5 +1,7 @@
 //! Builds a complete view from all of a gateway's sources.
 
+mod ports;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,14 +9,15 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
+use ports::{merge_ports, protocol_conflict_ports};
 
-use super::residency::ResidencyIndex;
+use super::residency::{ClusterExport, ResidencyIndex};
 use super::{
     ConsumerTraffic, Coverage, GatewayEndpoint, Members, NamedCluster, ReadinessHistory, RemoteBackend, RemoteCluster,
     RemoteVariant, Service, Site, Steering, View,
 };
 use crate::catalog::{Imports, LocalCatalog};
-use crate::health::{DialTargets, LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness};
+use crate::health::{DialTargets, LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness, ShutOut, Silences};
 use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
@@ -29,8 +32,7 @@ use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{
-    Capacity, ConcurrencyLimit, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, PORTS_PER_SERVICE_MAX,
-    ReportedServer, ServiceOptions, ServicePort,
+    Capacity, ConcurrencyLimit, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, ReportedServer, ServiceOptions,
 };
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
@@ -75,6 +77,10 @@ pub struct ViewSources {
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
     pub agreement: ReplicaFreshness,
+    /// Set if the gateway's certificates or its membership check show that other clusters refuse it.
+    pub shut_out: Option<ShutOut>,
+    /// How long each of the [silent clusters](Self::silent_clusters) has been silent.
+    pub silences: Arc<Silences>,
 }
 
 impl ViewSources {
@@ -227,11 +233,12 @@ impl ViewSources {
         let options = self.service_options(name, local, offers);
         let fails_over = options.local.fails_over;
         let is_exported = offers.is_some() || local.is_some_and(|local| local.exported);
+        let hidden = offers.map(|offers| self.hidden_active_exports(name, offers)).unwrap_or_default();
         let service = Service {
             vip,
             named_clusters,
             contested_ports: offers.map(|offers| protocol_conflict_ports(offers, &ports)).unwrap_or_default(),
-            steering: offers.and_then(|offers| self.build_steering(name, offers, fails_over)),
+            steering: offers.and_then(|offers| self.build_steering(name, offers, &hidden, fails_over)),
             cluster_ips: local.map(|local| local.cluster_ips.clone()).unwrap_or_default().into(),
             federated: offers.is_some(),
             exported_here: local.is_some_and(|local| local.exported),
@@ -252,7 +259,8 @@ impl ViewSources {
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
             ..Service::new(name.clone())
         };
-        Some(residency.confine_service(&self.residency, self.with_destinations(service)))
+        let uncallable = self.uncallable_sites(&service, &hidden, clusters);
+        Some(residency.confine_service(&self.residency, &uncallable, self.with_destinations(service)))
     }
 
     /// Returns a service's options, restricted by the settings of the local cluster.
@@ -305,8 +313,19 @@ impl ViewSources {
             && !self.catalog.services.contains_key(name)
     }
 
-    fn build_steering(&self, name: &ServiceName, offers: &ExportsByCluster, fails_over: bool) -> Option<Arc<Steering>> {
-        let steering = Steering::for_service(&self.registry, name, offers, &self.site.cluster)?;
+    /// The `hidden` exports count too, because their ranks make standbys of the others.
+    fn build_steering(
+        &self,
+        name: &ServiceName,
+        offers: &ExportsByCluster,
+        hidden: &[ClusterExport<'_>],
+        fails_over: bool,
+    ) -> Option<Arc<Steering>> {
+        let mut ranked = offers.clone();
+        for &(cluster, offer) in hidden {
+            ranked = ranked.with_export(cluster, offer.clone());
+        }
+        let steering = Steering::for_service(&self.registry, name, &ranked, &self.site.cluster)?;
         let siblings = || self.registry.members().filter(|(_, node)| node.cluster == self.site.cluster).count();
         Some(Arc::new(Steering { gateway_count: if fails_over { siblings() } else { 0 }, ..steering }))
     }
@@ -378,7 +397,7 @@ impl ViewSources {
         reported.max_by_key(ready).cloned().unwrap_or_default()
     }
 
-    fn remote_backend(
+    pub(super) fn remote_backend(
         &self,
         name: &ServiceName,
         cluster: &Arc<RemoteCluster>,
@@ -467,30 +486,4 @@ fn server_identities(
         .map(|service_account| WorkloadName { namespace: service.namespace.clone(), service_account })
         .collect();
     reported.iter().chain(committed.difference(&reported)).take(IDENTITIES_PER_EXPORT_MAX).cloned().collect()
-}
-
-/// The union, by number, of the ports of all exports and of the local service, so that local calls do not depend on
-/// other clusters' exports. The oldest export decides a port's name and protocol. A local port keeps its own protocol,
-/// however, because the protection of local instances depends on it.
-fn merge_ports(offers: &ExportsByCluster, local_ports: &[ServicePort]) -> Vec<ServicePort> {
-    let find_own = |port: &ServicePort| local_ports.iter().find(|own| own.port == port.port);
-    let mut ports: BTreeMap<u16, &ServicePort> = BTreeMap::new();
-    for port in offers.oldest_first().into_iter().flat_map(|(_, offer)| &offer.export.ports) {
-        ports.entry(port.port).or_insert(port);
-    }
-    let others = ports.values().filter(|port| find_own(port).is_none()).map(|port| port.port);
-    let surplus: Vec<u16> = others.skip(PORTS_PER_SERVICE_MAX.saturating_sub(local_ports.len())).collect();
-    ports.retain(|port, _| !surplus.contains(port));
-    for port in local_ports {
-        ports.entry(port.port).or_insert(port);
-    }
-    let protocol = |port: &ServicePort| find_own(port).unwrap_or(port).protocol;
-    ports.into_values().map(|port| ServicePort { protocol: protocol(port), ..port.clone() }).collect()
-}
-
-/// Returns the ports that are TCP or undeclared in the merged `ports`, but that some cluster exports as HTTP.
-fn protocol_conflict_ports(offers: &ExportsByCluster, ports: &[ServicePort]) -> Vec<u16> {
-    let exported = || offers.values().flat_map(|offer| &offer.export.ports);
-    let opaque = ports.iter().filter(|port| !port.protocol.is_http()).map(|port| port.port);
-    opaque.filter(|port| exported().any(|other| other.port == *port && other.protocol.is_http())).collect()
 }

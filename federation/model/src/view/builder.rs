@@ -277,6 +277,7 @@ impl<'a> SourcesChange<'a> {
             touched.extend(self.view.services.keys());
         }
         touched.extend(self.residency_before.changed_backends(self.residency));
+        touched.extend(now.services_with_changed_standbys(before, self.view));
         self.touched_by_aliases(&mut touched);
         self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);

@@ -2,21 +2,26 @@
 //!
 //! A covered service loses the exports of the excluded clusters, and their instances. Nothing that reads the view can
 //! then choose one, whatever its version. The service keeps its name, address and ports, so that a call reaches a data
-//! plane, which can name the rule.
+//! plane, which can name the rule. `standbys` closes the standbys of the sites that a caller cannot call.
+
+mod standbys;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+pub(super) use standbys::ClusterExport;
+use standbys::UncallableSites;
+
 use super::{ConsumerTraffic, Members, RemoteBackend, RemoteVariant, Service, View, ViewSources};
 use crate::catalog::LocalCatalog;
+use crate::health::ShutOut;
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::registry::Registry;
 use crate::rules::external::ExternalHost;
 use crate::rules::residency::{DataResidency, ResidencyMask, ResidencyRule, RouteConfiner, RoutedResidency};
 use crate::rules::subsets::SUBSETS_MAX;
-use crate::rules::traffic::{TrafficPolicy, WHOLE_PERMILLE};
-use crate::service::TrafficClaim;
+use crate::rules::traffic::TrafficPolicy;
 
 /// The most clusters that a message names.
 const LISTED_CLUSTERS_MAX: usize = 5;
@@ -61,16 +66,21 @@ impl ResidencyRule {
     }
 }
 
-/// The effect of data residency on the calls to a service or a subset. It exists only if an exporter is excluded.
+/// The effect on the calls to a service or a subset of the exporters that this cluster cannot call. It exists only if
+/// data residency excludes an exporter, or an active site cannot be called for another reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Confinement {
-    /// The names of the rules that exclude an exporter.
+    /// The names of the data residency rules that exclude an exporter.
     pub rules: Vec<Label>,
     /// The excluded exporters. They are not among the service's remotes.
     pub excluded: BTreeSet<ClusterName>,
-    /// The excluded exporters that have a better priority than an allowed one.
+    /// The exporters that cannot be called, and have a better priority than an allowed one.
     pub active_sites: BTreeSet<ClusterName>,
-    /// The allowed remote clusters that are standbys of an excluded site, which still serves other callers. They stay
+    /// The active sites that are up, and whose `export-to` leaves this cluster out. They are not among the remotes.
+    pub unexported: BTreeSet<ClusterName>,
+    /// Set if no other cluster accepts this one, so that it cannot tell whether the active sites are up.
+    pub shut_out: Option<ShutOut>,
+    /// The allowed remote clusters that are standbys of an active site, which still serves other callers. They stay
     /// among the remotes, because their own names and those of their pods reach them regardless of priorities.
     pub closed_standbys: BTreeSet<ClusterName>,
     /// Whether the local cluster is such a standby.
@@ -78,29 +88,65 @@ pub struct Confinement {
 }
 
 impl Confinement {
-    /// Whether `cluster`, or the local cluster for `None`, is the standby of an excluded site.
+    /// Whether `cluster`, or the local cluster for `None`, is a closed standby.
     #[must_use]
     pub fn is_closed(&self, cluster: Option<&ClusterName>) -> bool {
         cluster.map_or(self.is_local_closed, |cluster| self.closed_standbys.contains(cluster))
+    }
+
+    /// Returns the operator's remedy for a standby that is closed for another reason than data residency.
+    #[must_use]
+    pub fn standby_remedy(&self) -> Option<String> {
+        if self.shut_out.is_some() {
+            return Some("see `isthmus problem list`, and docs/explanation/standby.md".to_owned());
+        }
+        let sites = list_clusters(&self.unexported);
+        (!self.unexported.is_empty())
+            .then(|| format!("in {sites}, add this cluster to the export's isthmus.dev/export-to"))
+    }
+
+    fn describe_residency(&self) -> String {
+        let rules = Vec::from_iter(self.rules.iter().map(Label::as_str)).join(", ");
+        let clusters = list_clusters(&self.excluded);
+        let has_standby = self.is_local_closed || !self.closed_standbys.is_empty();
+        let closes = has_standby && !self.excluded.is_disjoint(&self.active_sites);
+        let standby = if closes { ", and the standby of an excluded site stays closed" } else { "" };
+        match self.rules.len() {
+            1 => format!("the data_residency rule {rules} excludes {clusters}{standby}"),
+            _ => format!("the data_residency rules {rules} exclude {clusters}{standby}"),
+        }
     }
 }
 
 impl fmt::Display for Confinement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rules = Vec::from_iter(self.rules.iter().map(Label::as_str)).join(", ");
-        let clusters =
-            Vec::from_iter(self.excluded.iter().take(LISTED_CLUSTERS_MAX).map(ClusterName::as_str)).join(", ");
-        match self.rules.len() {
-            1 => write!(f, "the data_residency rule {rules} excludes {clusters}")?,
-            _ => write!(f, "the data_residency rules {rules} exclude {clusters}")?,
+        let active_sites = list_clusters(&self.active_sites);
+        let mut causes = Vec::new();
+        if !self.excluded.is_empty() {
+            causes.push(self.describe_residency());
         }
-        if let further @ 1.. = self.excluded.len().saturating_sub(LISTED_CLUSTERS_MAX) {
-            write!(f, " and {further} more")?;
+        if !self.unexported.is_empty() {
+            let sites = list_clusters(&self.unexported);
+            causes.push(format!(
+                "the export-to of {sites} leaves this cluster out, and the standby stays closed while the active site is up"
+            ));
         }
-        if self.is_local_closed || !self.closed_standbys.is_empty() {
-            f.write_str(", and the standby of an excluded site stays closed")?;
+        if let Some(why) = self.shut_out {
+            causes
+                .push(format!("{why}, so it cannot tell whether {active_sites} is down, and the standby stays closed"));
         }
-        Ok(())
+        if causes.is_empty() {
+            return write!(f, "{active_sites}, whose export-to leaves this cluster out, is down");
+        }
+        f.write_str(&causes.join("; "))
+    }
+}
+
+fn list_clusters(clusters: &BTreeSet<ClusterName>) -> String {
+    let listed = Vec::from_iter(clusters.iter().take(LISTED_CLUSTERS_MAX).map(ClusterName::as_str)).join(", ");
+    match clusters.len().saturating_sub(LISTED_CLUSTERS_MAX) {
+        0 => listed,
+        further => format!("{listed} and {further} more"),
     }
 }
 
@@ -205,15 +251,21 @@ impl ResidencyIndex {
         changed_keys(&self.allowing, &later.allowing)
     }
 
-    /// Removes the excluded clusters from a complete `service`, and adds the subsets that rewritten routes name.
-    pub(super) fn confine_service(&self, residency: &DataResidency, mut service: Service) -> Service {
+    /// Removes the excluded clusters from a complete `service`, closes standbys, and adds the subsets that rewritten
+    /// routes name.
+    pub(super) fn confine_service(
+        &self,
+        residency: &DataResidency,
+        uncallable: &UncallableSites,
+        mut service: Service,
+    ) -> Service {
         let routed = self.backends.get(&service.name);
         let rules = residency.covering(&service.name) | routed.map(|routed| routed.inherited).unwrap_or_default();
-        if rules.is_empty() && routed.is_none() {
+        if rules.is_empty() && routed.is_none() && uncallable.is_empty() {
             return service;
         }
 
-        let confiner = ServiceConfiner { index: self, residency, service: &service, rules, routed };
+        let confiner = ServiceConfiner { index: self, residency, uncallable, service: &service, rules, routed };
         let confinement = confiner.confinement(rules);
         let subsets = confiner.confine_subsets(&service.known_subsets(), &service.traffic);
         let consumers = service.consumer_traffic.iter().map(|(namespace, own)| {
@@ -246,6 +298,7 @@ fn changed_keys<'a, K: Ord, V: PartialEq>(
 struct ServiceConfiner<'a> {
     index: &'a ResidencyIndex,
     residency: &'a DataResidency,
+    uncallable: &'a UncallableSites,
     service: &'a Service,
     /// The rules for all calls to the service.
     rules: ResidencyMask,
@@ -253,52 +306,26 @@ struct ServiceConfiner<'a> {
 }
 
 impl ServiceConfiner<'_> {
-    /// Returns the effect of `rules` on the service; `None` if they allow all its exporters.
+    /// Returns the effect of `rules` on the service; `None` if they allow all its exporters, and all active sites can
+    /// be called.
     fn confinement(&self, rules: ResidencyMask) -> Option<Arc<Confinement>> {
         let violated = |remote: &RemoteBackend| {
             rules.without(self.index.allowing.get(&remote.cluster.name).copied().unwrap_or_default())
         };
         let (allowed, excluded): (Vec<_>, Vec<_>) =
             self.service.remotes.iter().partition(|remote| violated(remote).is_empty());
-        let excluding = excluded.iter().map(|remote| violated(remote)).reduce(|all, one| all | one)?;
+        let excluding =
+            excluded.iter().map(|remote| violated(remote)).fold(ResidencyMask::default(), |all, one| all | one);
 
         let mut confinement = Confinement {
             rules: self.residency.names(excluding).cloned().collect(),
             excluded: excluded.iter().map(|remote| remote.cluster.name.clone()).collect(),
             ..Confinement::default()
         };
-        self.close_standbys(&mut confinement, &allowed, &excluded);
-        Some(Arc::new(confinement))
-    }
-
-    /// Closes the allowed clusters that have a worse priority than an excluded one. A standby is often a second
-    /// database, which must not get writes while other callers use the first.
-    ///
-    /// Only an excluded site that all callers skip does not count: it is wholly evacuated, or currently reports no
-    /// healthy instance. An unreachable site still counts, because only failed calls could show that it is lost.
-    fn close_standbys(&self, confinement: &mut Confinement, allowed: &[&RemoteBackend], excluded: &[&RemoteBackend]) {
-        let Some(steering) = self.service.steering.as_deref() else { return };
-        let rank = |remote: &RemoteBackend| TrafficClaim::rank(steering.for_cluster(Some(&remote.cluster.name)).claim);
-        let local_rank = steering.own.filter(|_| !steering.prefers_local).map(|own| TrafficClaim::rank(own.claim));
-        let Some(last_rank) = allowed.iter().map(|remote| rank(remote)).chain(local_rank).max() else { return };
-
-        let mut serving_rank = last_rank;
-        for remote in excluded {
-            let cluster = &remote.cluster;
-            let is_evacuated = steering.for_cluster(Some(&cluster.name)).evacuated_permille >= WHOLE_PERMILLE;
-            if is_evacuated || rank(remote) >= last_rank {
-                continue;
-            }
-            confinement.active_sites.insert(cluster.name.clone());
-            let is_report_current = cluster.gateways.values().any(|gateway| gateway.has_health_stream);
-            if remote.capacity.ready > 0 || !is_report_current {
-                serving_rank = serving_rank.min(rank(remote));
-            }
+        if let Some(steering) = &self.service.steering {
+            self.uncallable.close_standbys(&mut confinement, steering, &allowed, &excluded);
         }
-
-        let standbys = allowed.iter().filter(|remote| rank(remote) > serving_rank);
-        confinement.closed_standbys = standbys.map(|remote| remote.cluster.name.clone()).collect();
-        confinement.is_local_closed = local_rank.is_some_and(|rank| rank > serving_rank);
+        (!confinement.excluded.is_empty() || !confinement.active_sites.is_empty()).then(|| Arc::new(confinement))
     }
 
     /// Confines the `stated` subsets, and adds the generated ones. `traffic` is the policy of the whole service.

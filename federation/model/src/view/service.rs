@@ -32,7 +32,7 @@ pub struct Members {
     pub elsewhere: Vec<RemoteVariant>,
     /// The traffic policy for requests to the subset.
     pub traffic: Arc<TrafficPolicy>,
-    /// The effect of data residency on requests to the subset.
+    /// The exporters and standbys that requests to the subset may not reach.
     pub confinement: Option<Arc<Confinement>>,
 }
 
@@ -100,7 +100,7 @@ pub struct Service {
     pub host_addresses: Vec<IpAddr>,
     /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
-    /// Set if data residency has removed exports from `remotes` that this copy would otherwise reach.
+    /// Set if data residency has removed exports from `remotes`, or an active site cannot be called for another reason.
     pub confinement: Option<Arc<Confinement>>,
     /// The traffic policy for requests from the local cluster's clients.
     pub traffic: Arc<TrafficPolicy>,

@@ -3,11 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::Service;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
 use crate::registry::exports::ExportsByCluster;
 use crate::rules::traffic::WHOLE_PERMILLE;
 use crate::service::TrafficClaim;
+
+/// The default time for which all attempts at a cluster must fail before its standby opens. After a loss of one second,
+/// TCP's retransmissions take up to another one.
+const STANDBY_AFTER_DEFAULT: Duration = Duration::from_secs(3);
 
 /// The traffic steering settings of one exporting cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,5 +91,12 @@ impl Steering {
     pub(super) fn with_bypassing_pods(&self, pods: usize) -> Self {
         let bypassing = pods * WHOLE_PERMILLE as usize / (pods + self.gateway_count.max(1));
         Self { bypass_permille: u32::try_from(bypassing).unwrap_or(0), ..self.clone() }
+    }
+}
+
+impl Service {
+    /// The delay of its standbys, without the part that depends on round trips.
+    pub(crate) fn stated_standby_delay(&self) -> Duration {
+        self.steering().and_then(|steering| steering.standby_after).unwrap_or(STANDBY_AFTER_DEFAULT)
     }
 }

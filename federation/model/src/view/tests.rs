@@ -182,6 +182,8 @@ impl World {
             has_overload_protection: true,
             health_path: None,
             residency: self.residency.clone(),
+            shut_out: None,
+            silences: Default::default(),
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
             targets: Default::default(),

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use isthmus_model::health::ShutOut;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::rules::http::{DirectResponse, Match, RouteAction, RouteRule, ServiceRoute, ServiceRoutes};
@@ -22,12 +23,21 @@ use crate::field;
 pub const FORM: u32 = 8;
 
 pub(super) fn encode(confinement: &Confinement) -> control::Confinement {
-    let Confinement { rules, excluded, active_sites, closed_standbys, is_local_closed } = confinement;
+    let Confinement { rules, excluded, active_sites, unexported, shut_out, closed_standbys, is_local_closed } =
+        confinement;
+    let shut_out = match shut_out {
+        None => control::ShutOut::None,
+        Some(ShutOut::Fenced) => control::ShutOut::Fenced,
+        Some(ShutOut::Removed) => control::ShutOut::Removed,
+        Some(ShutOut::Expired) => control::ShutOut::Expired,
+    };
     let names = |clusters: &BTreeSet<ClusterName>| clusters.iter().map(ToString::to_string).collect();
     control::Confinement {
         rules: rules.iter().map(ToString::to_string).collect(),
         excluded: names(excluded),
         active_sites: names(active_sites),
+        unexported: names(unexported),
+        shut_out: shut_out.into(),
         closed_standbys: names(closed_standbys),
         is_local_closed: *is_local_closed,
     }
@@ -40,6 +50,13 @@ pub(super) fn decode(record: &control::Confinement) -> Result<Arc<Confinement>, 
         rules: record.rules.iter().map(|name| field::name(RULES, name)).collect::<Result<_, _>>()?,
         excluded: decode_clusters("services.confinement.excluded", &record.excluded)?,
         active_sites: decode_clusters("services.confinement.active_sites", &record.active_sites)?,
+        unexported: decode_clusters("services.confinement.unexported", &record.unexported)?,
+        shut_out: match record.shut_out() {
+            control::ShutOut::None => None,
+            control::ShutOut::Fenced => Some(ShutOut::Fenced),
+            control::ShutOut::Removed => Some(ShutOut::Removed),
+            control::ShutOut::Expired => Some(ShutOut::Expired),
+        },
         closed_standbys: decode_clusters("services.confinement.closed_standbys", &record.closed_standbys)?,
         is_local_closed: record.is_local_closed,
     }))
@@ -139,6 +156,8 @@ mod tests {
             rules: vec!["eu".parse().expect("valid")],
             excluded: BTreeSet::from(["far".parse().expect("valid")]),
             active_sites: BTreeSet::from(["far".parse().expect("valid")]),
+            unexported: BTreeSet::from(["hidden".parse().expect("valid")]),
+            shut_out: Some(ShutOut::Fenced),
             closed_standbys: BTreeSet::from(["near".parse().expect("valid")]),
             is_local_closed: has_instance,
         }));

@@ -28,8 +28,9 @@ pub(super) struct RelayNeed {
 }
 
 impl RelayNeed {
+    /// `is_needed` is the need from before a restart. It outlasts the time in which no peer has reported yet.
     pub(super) fn new(is_needed: bool, now: Instant) -> Self {
-        Self { is_needed, is_undialable: false, due_at: now }
+        Self { is_needed, is_undialable: is_needed, due_at: now }
     }
 
     /// Records whether some peer cannot dial this gateway. A gateway without an address needs relays at once.
@@ -70,6 +71,21 @@ impl OneWayClusters {
                     "the gateways of this cluster cannot connect to this one: check the load balancer, firewalls and `advertise`"
                 );
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn need_from_before_a_restart_ends_only_after_the_usual_delay() {
+        let started_at = Instant::now();
+        let mut need = RelayNeed::new(true, started_at);
+        for (now, expected) in [(started_at, true), (started_at + DETACH_DELAY, false)] {
+            need.update(InboundStatus::Dialable, false, &mut Deadlines::new(now, DETACH_DELAY));
+            assert_eq!(need.is_needed, expected);
         }
     }
 }

@@ -185,6 +185,13 @@ impl RelayAttachment {
         stream.write_all(proxy_header(source).as_bytes()).await?;
         Ok(stream)
     }
+
+    pub(super) fn retire_sessions(&self) {
+        if let Some(pool) = &*self.pool.lock() {
+            // If the queue is full, the next round of the drain asks again.
+            let _ = pool.dial_back_requests.try_send(Ok(DialBack { ticket: super::RETIRE_TICKET.to_owned() }));
+        }
+    }
 }
 
 impl DialBackPool {

@@ -8,11 +8,17 @@ use isthmus_federation::raft::protocol::STEERING;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::rules::traffic::LocalityShare;
+use isthmus_model::service::TrafficClaim;
 use isthmus_sources::{ObjectKey, ObjectKind};
 
 use super::GatewaySnapshot;
 use super::paths::RelayDependencies;
+
+/// The most services with a closed standby that are reported, and the most clusters that such a report names.
+const CLOSED_STANDBYS_MAX: usize = 100;
+const LISTED_CLUSTERS_MAX: usize = 20;
 
 impl GatewaySnapshot {
     /// For each export of `cluster`, compares its ready instances with the instances elsewhere that could take over the
@@ -110,7 +116,9 @@ impl GatewaySnapshot {
         let confinement = self.snapshot.services.get(name).and_then(|service| service.confinement.as_deref());
         let may_call = |cluster: &ClusterName| {
             let remote = Some(cluster).filter(|cluster| **cluster != self.config.cluster);
-            confinement.is_none_or(|by| !by.excluded.contains(cluster) && !by.is_closed(remote))
+            confinement.is_none_or(|by| {
+                !by.excluded.contains(cluster) && !by.unexported.contains(cluster) && !by.is_closed(remote)
+            })
         };
         may_call(to) || !may_call(from)
     }
@@ -123,6 +131,41 @@ impl GatewaySnapshot {
         let gateways = self.snapshot.clusters.get(cluster).into_iter().flat_map(|known| known.gateways.keys());
         let reports = gateways.filter_map(|id| self.peers.get(id)).filter(|peer| peer.reach == Reach::Up);
         reports.filter_map(|peer| Some(peer.services.get(name)?.ready)).max().unwrap_or(0)
+    }
+
+    /// Returns a warning for each service whose standby admits callers that its active site leaves out. Both sites and
+    /// these callers get it.
+    fn closed_standby_problems(&self) -> impl Iterator<Item = api::Problem> {
+        let own = &self.config.cluster;
+        let members = self.registry.clusters();
+        let problems = self.registry.exports().iter().filter_map(move |(name, offers)| {
+            let has_claim = offers.values().any(|offer| offer.export.traffic_claim().is_some());
+            if offers.len() < 2 || !has_claim {
+                return None;
+            }
+
+            let is_exporter = offers.get(own).is_some();
+            let callers = members.iter().copied().filter(|caller| is_exporter || *caller == own);
+            let callers: Vec<_> = callers.filter(|caller| self.may_call_only_standbys(caller, name)).collect();
+            let active_rank = best_rank(offers)?;
+            let active =
+                offers.iter().filter(|(_, offer)| TrafficClaim::rank(offer.export.traffic_claim()) == active_rank);
+            let why = format!(
+                "the export-to of {} leaves out {}, whose calls fail: a standby stays closed while the active site is \
+                 up. Give all exports the same export-to",
+                list_clusters(active.map(|(cluster, _)| cluster).collect()),
+                list_clusters(callers.clone()),
+            );
+            (!callers.is_empty()).then(|| api::Problem::about(format!("service {name}"), "warning", &why))
+        });
+        problems.take(CLOSED_STANDBYS_MAX)
+    }
+
+    fn may_call_only_standbys(&self, caller: &ClusterName, name: &ServiceName) -> bool {
+        let Some(callable) = self.registry.service_exports_visible_to(caller, name) else { return false };
+        let prefers_local = callable.get(caller).is_some_and(|own| own.export.traffic_claim().is_none())
+            && self.registry.exporters_of(name).is_none();
+        !prefers_local && best_rank(&callable) > self.registry.exports().get(name).and_then(best_rank)
     }
 
     /// Returns problems for DestinationRules that name a locality without a cluster, sidecars that ignore an
@@ -156,10 +199,21 @@ impl GatewaySnapshot {
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         unknown
             .chain(unsteered)
+            .chain(self.closed_standby_problems())
             .chain(is_api.then(|| headless_claims(catalog)).into_iter().flatten())
             .chain(waiting.map(|(name, _)| api::Problem::about(format!("service {name}"), "warning", reason)))
             .collect()
     }
+}
+
+fn best_rank(offers: &ExportsByCluster) -> Option<u16> {
+    offers.values().map(|offer| TrafficClaim::rank(offer.export.traffic_claim())).min()
+}
+
+fn list_clusters(clusters: Vec<&ClusterName>) -> String {
+    let further = clusters.len().saturating_sub(LISTED_CLUSTERS_MAX);
+    let listed = Vec::from_iter(clusters.into_iter().take(LISTED_CLUSTERS_MAX).map(ClusterName::as_str)).join(", ");
+    if further == 0 { listed } else { format!("{listed} and {further} more") }
 }
 
 /// Returns a warning for each headless Service of Kubernetes whose export has a share or a priority. Its clients choose
@@ -175,7 +229,7 @@ fn headless_claims(catalog: &LocalCatalog) -> impl Iterator<Item = api::Problem>
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::service::{LocalService, ServiceSettings, TrafficClaim};
+    use isthmus_model::service::{LocalService, ServiceSettings};
     use isthmus_model::value::map::OrdMap;
 
     use super::*;

@@ -8,17 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::steered::cluster_sort_key;
-use super::{Upstream, UpstreamKey, WHOLE, is_closed_by_residency, remote, uses_export_steering};
+use super::{Upstream, UpstreamKey, WHOLE, is_closed_standby, remote, uses_export_steering};
 use crate::health::Reach;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
 use crate::service::{Endpoint, TrafficClaim};
 use crate::view::{ClusterSteering, RemoteBackend, RemoteCluster, Service};
 
-/// The default time for which all attempts at a cluster must fail before its standby opens. After a loss of one second,
-/// TCP's retransmissions take up to another one.
-const STANDBY_AFTER_DEFAULT: Duration = Duration::from_secs(3);
-/// The round trips that are added to that time. The first call to an idle cluster behind NAT takes five and a half.
+/// The round trips added to the stated delay. The first call to an idle cluster behind NAT takes five and a half.
 const STANDBY_ROUND_TRIPS: u32 = 6;
 /// The most clusters of one service that a gateway is asked to contact. Each costs a health stream for a minute.
 const ASKED_CLUSTERS_MAX: usize = 4;
@@ -201,7 +198,7 @@ fn exporters(service: &Service, port: u16) -> impl Iterator<Item = ExporterState
                 is_skipped: false,
             }
         });
-    all.filter(move |exporter| !is_closed_by_residency(service, port, exporter.name()))
+    all.filter(move |exporter| !is_closed_standby(service, port, exporter.name()))
 }
 
 /// Whether the clusters that offer `port` differ in priority.
@@ -217,8 +214,7 @@ pub fn has_standby(service: &Service, port: u16) -> bool {
 /// Returns the time for which all attempts at a cluster at this `round_trip` must fail before its standby opens.
 #[must_use]
 pub fn standby_delay(service: &Service, round_trip: Duration) -> Duration {
-    let stated = service.steering().and_then(|steering| steering.standby_after);
-    stated.unwrap_or(STANDBY_AFTER_DEFAULT) + round_trip * STANDBY_ROUND_TRIPS
+    service.stated_standby_delay() + round_trip * STANDBY_ROUND_TRIPS
 }
 
 /// Lists each healthy instance of `cluster` through each of its gateways, also through those that count as down. The

@@ -224,6 +224,8 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         ingress: None,
         health_path: None,
         residency: Default::default(),
+        shut_out: None,
+        silences: Default::default(),
         has_flat_network: false,
         has_portable_affinity: true,
         has_brownout_failover: false,

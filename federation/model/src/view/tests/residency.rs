@@ -1,5 +1,7 @@
 //! Data residency. The rule `home` of `us-east` covers the namespace `pay`, and allows `near` but not `far`.
 
+mod standbys;
+
 use super::*;
 use crate::decision::plan::standby::decide_standby;
 use crate::decision::plan::why_no_instance;

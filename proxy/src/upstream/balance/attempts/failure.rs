@@ -105,7 +105,9 @@ impl From<DialError> for AttemptFailure {
                 (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Identity)
             }
             DialError::Closed(_) => (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Connection),
-            DialError::Connect(..) => (Delivery::NotDelivered, AttemptOutcome::ConnectFailed, Cause::Connection),
+            DialError::Connect(..) | DialError::Restarting(_) => {
+                (Delivery::NotDelivered, AttemptOutcome::ConnectFailed, Cause::Connection)
+            }
             DialError::TimedOut(..) => (Delivery::TimedOut, AttemptOutcome::ConnectFailed, Cause::Connection),
             DialError::InstanceTimedOut(_) => (Delivery::TimedOut, AttemptOutcome::Unreachable, Cause::Connection),
         };

@@ -46,6 +46,8 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         has_overload_protection: true,
         health_path: None,
         residency: Default::default(),
+        shut_out: None,
+        silences: Default::default(),
         forwarders: Arc::default(),
         agreement: Default::default(),
         targets: Default::default(),

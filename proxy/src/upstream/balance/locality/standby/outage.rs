@@ -6,6 +6,7 @@
 //! | suspected | the delay is over, and each instance is silent or has refused a call since | unreachable |
 //! | suspected, unreachable | a probe reaches an instance that has refused no call | reachable |
 //! | unreachable, without refusals | another such cluster answers | suspected, with a new delay |
+//! | suspected, unreachable | it restarts or refuses this caller, or the caller has no valid certificate | as above |
 //!
 //! A probe only opens a session, so it says nothing about an application that refuses connections. Only calls test
 //! that, and an answered call removes the whole record.
@@ -72,6 +73,12 @@ impl ClusterOutage {
         }
     }
 
+    /// Begins the delay again, because the failures so far do not show that the cluster is down.
+    pub(super) fn postpone(&mut self, now: Instant) {
+        let Some(since) = self.since() else { return };
+        *self = Self { state: OutageState::Suspected(since), restarted_at: Some(now), refusals: BTreeMap::new() };
+    }
+
     pub(super) fn has_refused(&self, key: &UpstreamKey) -> bool {
         self.refusals.contains_key(&key.instance())
     }
@@ -125,7 +132,8 @@ mod tests {
     use super::*;
 
     /// Each event has its second, and its instances: `!` is an unanswered attempt, `~` one that has waited since second
-    /// 0, `x` a refusal, and `?` a round of probes with the instances that answered. The delay is 3 s.
+    /// 0, `x` a refusal, `?` a round of probes with the instances that answered, and `>` a round that postpones the
+    /// decision. The delay is 3 s.
     fn is_unreachable_after(events: &str) -> bool {
         let start = Instant::now();
         let mut outage = ClusterOutage::default();
@@ -134,6 +142,8 @@ mod tests {
             let keys: Vec<_> = event[2..].iter().map(|id| UpstreamKey::Local(([10, 0, 0, *id], 80).into())).collect();
             if event[1] == b'?' {
                 outage.record_probes(&keys, Duration::from_secs(3), now);
+            } else if event[1] == b'>' {
+                outage.postpone(now);
             } else {
                 keys.iter().for_each(|key| outage.record_refusal(key, now));
                 outage.record_unanswered(if event[1] == b'~' { start } else { now }, now);
@@ -156,6 +166,9 @@ mod tests {
             ("0xa 3xa 3?ab", false, "another instance was not called"),
             ("0xab 3xa 3?ab", false, "another instance may be back"),
             ("0xa 3?", true, "a refusal, and then silence"),
+            ("0! 2> 4> 6?", false, "a gateway that finishes its requests, and restarts"),
+            ("0! 2> 4> 7?", true, "the same, if it stays away"),
+            ("0! 3? 4> 5?", false, "a lost site that returns, and refuses the caller"),
             ("0xa 3? 5? 7?a", false, "the return of a site that shut down"),
         ] {
             assert_eq!(is_unreachable_after(events), expected, "{case}");

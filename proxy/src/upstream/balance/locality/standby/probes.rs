@@ -14,7 +14,7 @@ use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ClusterOutage, StandbyGate};
-use crate::upstream::session::{RequiredAnswer, SessionPool, SessionTarget};
+use crate::upstream::session::{ProbeAnswer, RequiredAnswer, SessionPool, SessionTarget};
 use crate::upstream::stall::StallSignal;
 
 /// The length of a round of probes before the decision, and after it. A dial that takes longer continues in the pool.
@@ -29,6 +29,9 @@ const ROUND_WIDTH_MAX: usize = 32;
 const REDIAL_LEAD: Duration = Duration::from_millis(1_500);
 /// The round trip between a relay and the cluster behind it, until a session has measured it: that of a satellite link.
 const RELAYED_ROUND_TRIP_ASSUMED: Duration = Duration::from_millis(700);
+/// The part of an outage in which a gateway's notice of its restart counts. It gives the notice for 10 s, and a forged
+/// one must not prevent a failover.
+const RESTART_NOTICE_WITHIN: Duration = Duration::from_secs(20);
 
 /// The probes of one outage.
 pub(super) struct OutageProbes {
@@ -90,15 +93,25 @@ impl OutageProbes {
 
         let mut answered = Vec::new();
         let mut is_back = false;
+        let mut is_inconclusive = !self.sessions.has_valid_certificate();
         let probes: FuturesUnordered<_> = paths.iter().map(|path| self.probe(path)).collect();
         let mut probes = pin!(probes.take_until(sleep_until(ends_at)));
-        while !is_back && let Some(result) = probes.next().await {
-            let Some(key) = result else { continue };
-            is_back = !self.with_outage(|outage| outage.has_refused(&key))?;
-            answered.push(key);
+        while !is_back && let Some((key, answer)) = probes.next().await {
+            match answer {
+                ProbeAnswer::Alive => {
+                    is_back = !self.with_outage(|outage| outage.has_refused(&key))?;
+                    answered.push(key);
+                }
+                ProbeAnswer::Refused => is_inconclusive = true,
+                ProbeAnswer::Restarting => is_inconclusive |= self.since.elapsed() < RESTART_NOTICE_WITHIN,
+                ProbeAnswer::Failed => {}
+            }
         }
 
-        if is_back || is_complete {
+        // A site that refuses this caller serves others, and without a certificate no answer can come.
+        if is_inconclusive && answered.is_empty() {
+            self.with_outage(|outage| outage.postpone(Instant::now()))?;
+        } else if is_back || is_complete {
             let round_trip = self.round_trip.unwrap_or_else(|| self.estimate_round_trip(&paths));
             let delay = standby_delay(&self.service, round_trip);
             self.with_outage(|outage| outage.record_probes(&answered, delay, Instant::now()))?;
@@ -111,14 +124,16 @@ impl OutageProbes {
         self.gate.update_outage(&self.cluster, |outage| (outage.since() == Some(self.since)).then(|| change(outage)))
     }
 
-    /// Returns the key of `destination` once its session answers.
-    async fn probe(&self, destination: &Upstream) -> Option<UpstreamKey> {
+    /// Returns the key of `destination`, and the answer of its session.
+    async fn probe(&self, destination: &Upstream) -> (UpstreamKey, ProbeAnswer) {
         let key = destination.key(self.gate.port);
+        if !destination.has_session() {
+            return (key, ProbeAnswer::Alive);
+        }
         let callee = SessionTarget { destination, key: &key, service: &self.service.name, site: &self.site };
         let required = RequiredAnswer::FromSession { since: self.noticed_at };
-        let is_alive =
-            !destination.has_session() || self.sessions.is_alive(callee, required, &StallSignal::default()).await;
-        is_alive.then_some(key)
+        let answer = self.sessions.probe(callee, required, &StallSignal::default()).await;
+        (key, answer)
     }
 
     /// Returns the round trip to the cluster: that of its sessions, or an estimate from the dials that still run.
