@@ -83,6 +83,19 @@ async fn creating_a_service_again_keeps_its_callers_and_priority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_private_service_is_exported_only_by_a_flag() {
+    let [east] = start(["us-east"]).await;
+    let [first, second] = [20, 21].map(|number| east.host(number).to_string());
+    let create = ["service", "create", "shop/db", "--port", "tcp=5432", "--at", &first];
+    east.ask(create.into_iter().chain(["--private", "--health", "tcp"])).await;
+
+    let again = east.ask(create.into_iter().chain(["--at", &second])).await;
+    assert_eq!(again["changes"], json!([{"field": "instances", "from": [first], "to": [first, second]}]));
+    let exported = east.ask(["service", "create", "shop/db", "--no-private"]).await;
+    assert_eq!(exported["changes"], json!([{"field": "export", "from": false, "to": true}]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let everywhere = [&east, &west, &eu];

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use isthmus_tests::harness::{http, wait_until};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
 
 use crate::federation::{host, port, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
@@ -61,6 +63,60 @@ async fn route_file_redirects_calls_until_it_is_removed() {
     for way in ways {
         wait_until("the route to be gone", async || several(way).await.len() == 1).await;
     }
+}
+
+/// Responds with the request's head, and with the headers `X-User` and `X-Hop`. `Connection` names the second.
+async fn echo_heads(listener: TcpListener) {
+    while let Ok((stream, _)) = listener.accept().await {
+        tokio::spawn(async move {
+            let mut stream = BufReader::new(stream);
+            let mut head = String::new();
+            while stream.read_line(&mut head).await? > "\r\n".len() {}
+            let head = head.to_lowercase();
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            stream.read_exact(&mut vec![0; length.unwrap_or(0)]).await?;
+            let fields =
+                format!("X-User: ann\r\nX-Hop: 1\r\nConnection: close, x-hop\r\nContent-Length: {}", head.len());
+            stream.write_all(format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n{head}").as_bytes()).await
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn external_auth_refuses_long_bodies_and_copies_only_listed_end_to_end_headers() {
+    let [east] = start(["us-east"]).await;
+    let address = east.host(20);
+    let server = tokio::spawn(echo_heads(TcpListener::bind((address, HTTP)).await.expect("bound")));
+    let backend = format!("{{name: reviews, port: {HTTP}}}");
+    let rule = |path: &str, copied: &str| {
+        format!(
+            "  - matches: [{{path: {{value: {path}}}}}]\n    backendRefs: [{backend}]\n    filters:\n    \
+             - {{type: ExternalAuth, externalAuth: {{protocol: HTTP, backendRef: {backend}, forwardBody: {{maxSize: 4}}, \
+             http: {{allowedResponseHeaders: [{copied}]}}}}}}\n"
+        )
+    };
+    let rules = [rule("/none", ""), rule("/listed", "x-user, x-hop"), rule("/control", "upgrade")].concat();
+    let manifests = format!(
+        "service: shop/reviews\nports: {{http: {HTTP}}}\ninstances: [\"{address}\"]\n---\n\
+         apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: reviews, namespace: shop}}\n\
+         spec:\n  parentRefs: [{{group: \"\", kind: Service, name: reviews}}]\n  rules:\n{rules}"
+    );
+    east.write("reviews.yaml", &manifests);
+    let authority = format!("{}:{HTTP}", host("reviews"));
+    let post = async |path: &str, body: &str| {
+        let target = format!("http://{authority}{path}");
+        http::request(east.at(port::EGRESS), "POST", &target, &authority, body).await.expect("a response")
+    };
+    wait_until("the service", async || post("/none", "").await.status == 200).await;
+
+    for (path, has_user) in [("/none", false), ("/listed", true)] {
+        let admitted = post(path, "1234").await;
+        assert_eq!((admitted.status, admitted.body.contains("x-user: ann")), (200, has_user), "{}", admitted.body);
+        assert!(!admitted.body.contains("x-hop"), "{}", admitted.body);
+        assert_eq!(post(path, "12345").await.status, 413);
+    }
+    assert_eq!(post("/control", "").await.status, 500);
+    server.abort();
 }
 
 /// A route for `reviews` that marks its responses, and a limit for it.

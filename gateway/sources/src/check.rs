@@ -8,8 +8,9 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::document::{self, ParsedFile};
+use crate::object::http_route::body_limit_notices;
 use crate::object::{DEFAULT_NAMESPACE, ReadOptions};
-use crate::problem::{PROBLEMS_MAX, Problem, Problems};
+use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems};
 use crate::{scan, walk};
 
 /// The most references that a check collects. Larger trees must be checked one directory at a time.
@@ -73,6 +74,8 @@ pub struct Checked {
     pub references: Vec<CrossReference>,
     /// The kinds of the objects in the files.
     pub kinds: BTreeSet<GroupKind>,
+    /// The objects in the files.
+    pub objects: BTreeSet<ObjectIdentity>,
     /// The number of objects of other software, by kind.
     pub foreign: BTreeMap<String, usize>,
 }
@@ -87,18 +90,27 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
     let mut foreign: BTreeMap<String, usize> = BTreeMap::new();
     let mut read = |name: &str, path: &Path| match scan::read_file(path) {
         Ok((_, bytes)) => {
+            let mut notices = Problems::default();
             let mut see = |line: u32, manifest: &Value| {
                 let Some(object) = target(manifest) else { return };
                 if references.len() < REFERENCES_MAX {
                     references.extend(find_references(&format!("{name}:{line}"), &object, manifest));
                 }
+                for notice in body_limit_notices(manifest) {
+                    let problem = Problem::of_file(name, &format!("{object}: {notice}"));
+                    notices.push(
+                        PROBLEMS_MAX,
+                        Problem { line: Some(line), severity: ProblemSeverity::Warning, ..problem },
+                    );
+                }
                 present.insert(object);
             };
-            let reading = match tool_file(path) {
+            let mut reading = match tool_file(path) {
                 Some(kind) => ParsedFile { foreign: vec![kind.to_owned()], ..ParsedFile::default() },
                 None => document::read_with_visitor(name, &bytes, rules, Some(&mut see)),
             };
             reading.foreign.into_iter().for_each(|kind| *foreign.entry(kind).or_default() += 1);
+            reading.problems.extend(PROBLEMS_MAX, &notices);
             reading.problems
         }
         Err(reason) => ParsedFile::unreadable(name, &reason).problems,
@@ -112,8 +124,8 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
         problems.extend(PROBLEMS_MAX, &read(&path.display().to_string(), path));
     }
     references.retain(|reference| !present.contains(&reference.to));
-    let kinds = present.into_iter().map(|ObjectIdentity { group, kind, .. }| GroupKind { group, kind }).collect();
-    Ok(Checked { problems: problems.list, references, kinds, foreign })
+    let kinds = present.iter().cloned().map(|ObjectIdentity { group, kind, .. }| GroupKind { group, kind }).collect();
+    Ok(Checked { problems: problems.list, references, kinds, objects: present, foreign })
 }
 
 /// Returns the kind of a file that Kustomize or Helm read, which needs no `kind` in it.

@@ -305,7 +305,7 @@ impl Reader<'_> {
             Ok(ManifestClass::Unknown(remark)) => {
                 let gateway = if self.rules.has_gateways { gateways::check(manifest) } else { None };
                 for remark in gateway.unwrap_or_else(|| vec![remark]) {
-                    self.report(ProblemSeverity::Warning, Some(chunk.line_of(&remark)), None, &remark);
+                    self.report(remark.severity(), Some(chunk.line_of(&remark)), None, &remark);
                 }
             }
             Ok(ManifestClass::Broken(key, remark)) => {
@@ -352,7 +352,7 @@ impl Reader<'_> {
         let checked = object::check(&key, manifest, self.rules, &mut warnings);
         for warning in warnings {
             let line = chunk.line_of(&warning);
-            self.report(ProblemSeverity::Warning, Some(line), Some(key.clone()), &warning);
+            self.report(warning.severity(), Some(line), Some(key.clone()), &warning);
         }
         match checked {
             Ok(object) => {

@@ -26,7 +26,8 @@ pub use definitions::{MCS_GROUP, MCS_KINDS};
 use gateways::IngressKind;
 pub use gateways::{
     CLAIMS_ANNOTATION, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing,
-    PROTOCOL_CONFLICT, SERVES_ANNOTATION, SHARED_SERVICE, listener_claims, name_in_istio, of_istio, of_set,
+    PROTOCOL_CONFLICT, SERVES_ANNOTATION, SHARED_SERVICE, closed_reason, listener_claims, name_in_istio, of_istio,
+    of_set,
 };
 pub use imports::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,

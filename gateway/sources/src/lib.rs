@@ -60,7 +60,7 @@ pub use kube::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, CLAIMS_ANNOTATION, CONTROLLER, ClusterSurvey, Detached,
     GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS, INVALID_PARAMETERS,
     ISTIO_ONLY, IngressSharing, MCS_GROUP, MCS_KINDS, PROTOCOL_CONFLICT, Pauses, Remark, SERVES_ANNOTATION,
-    SHARED_SERVICE, SIDECAR_LABEL, detached, listener_claims, name_in_istio, of_istio, of_set,
+    SHARED_SERVICE, SIDECAR_LABEL, closed_reason, detached, listener_claims, name_in_istio, of_istio, of_set,
 };
 pub use object::service::EXTERNAL_NAME_ADVICE;
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};

@@ -49,7 +49,7 @@ use isthmus_model::service::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::problem::ProblemCause;
+use crate::problem::{ProblemCause, ProblemSeverity};
 
 pub(crate) use authorization_policy::PolicyRecord;
 pub(crate) use backend_tls::BackendTlsRecord;
@@ -272,6 +272,11 @@ impl FieldError {
         Self { cause: Some(cause), ..self }
     }
 
+    /// Returns the severity of a remark about an object that stays in use.
+    pub(crate) fn severity(&self) -> ProblemSeverity {
+        if self.cause == Some(ProblemCause::Closed) { ProblemSeverity::Error } else { ProblemSeverity::Warning }
+    }
+
     pub(crate) fn about(about: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { about: Some(about.into()), ..Self::new(reason) }
     }
@@ -342,11 +347,14 @@ pub(crate) fn check(
             endpoint_slice::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::EndpointSlice)
         }
         ServiceExport => service_export::convert(typed(manifest, warnings)?, warnings).map(Object::ServiceExport),
-        GrpcRoute => http_route::grpc::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
-            .map(Object::HttpRoute),
-        HttpRoute => {
-            http_route::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings).map(Object::HttpRoute)
-        }
+        GrpcRoute => http_route::read_with_closed_rules(key, manifest, warnings, |manifest, warnings| {
+            http_route::grpc::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
+        })
+        .map(Object::HttpRoute),
+        HttpRoute => http_route::read_with_closed_rules(key, manifest, warnings, |manifest, warnings| {
+            http_route::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
+        })
+        .map(Object::HttpRoute),
         TlsRoute | TcpRoute => {
             http_route::connections::convert(typed(manifest, warnings)?, key, rules, warnings).map(Object::HttpRoute)
         }

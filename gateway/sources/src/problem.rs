@@ -16,7 +16,7 @@ const REASON_LEN_MAX: usize = 400;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProblemSeverity {
-    /// The input was rejected; the previous state stays.
+    /// The input was rejected. The previous state stays, or the part with the error is closed.
     Error,
     /// The input was accepted, but probably does not do what its author intends.
     Warning,
@@ -41,6 +41,10 @@ pub enum ProblemCause {
     PlaintextEntry,
     /// The CustomResourceDefinition of a kind has disappeared.
     MissingDefinition,
+    /// The object is in use, but a rule or listener of it serves nothing, because that cannot be served as written.
+    Closed,
+    /// The problem is about a Gateway, ListenerSet or GatewayClass, which have no [`ObjectKey`].
+    GatewayField,
 }
 
 /// An error or warning, with its location.

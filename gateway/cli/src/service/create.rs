@@ -11,7 +11,7 @@ use std::time::Duration;
 use isthmus_api::{Problems, Service, Services, Status};
 use isthmus_model::name::host::HostName;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_sources::{ProblemSeverity, ReadOptions};
+use isthmus_sources::{ObjectIdentity, ProblemSeverity, ReadOptions};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +20,8 @@ use crate::namespace::Namespace;
 use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
-Run it again with all flags to change a service. It prints the changes, and keeps the fields of the
-file that have no flag, such as export_to and priority.
+Run it again to change a service; it prints the changes. A flag that is left out changes nothing.
+--port and --at replace the whole list.
 
 Examples:
   # An application on this machine
@@ -32,7 +32,9 @@ Examples:
   # A database, for this cluster only
   isthmus service create shop/db --port tcp=5432 --at 10.0.7.30 --health tcp --private
   # A managed database, by its host name
-  isthmus service create shop/orders --port postgres=5432 --at orders.db.example.com --health tcp";
+  isthmus service create shop/orders --port postgres=5432 --at orders.db.example.com --health tcp
+  # Later: a second instance, and for all clusters
+  isthmus service create shop/db --at 10.0.7.30 --at 10.0.7.31 --no-private";
 
 pub(super) const DELETE_EXAMPLES: &str = "\
 Examples:
@@ -49,21 +51,31 @@ pub(crate) struct Args {
     /// Its name: namespace/name, or a name in the namespace of -n, or else in `default`
     #[arg(value_name = "SERVICE")]
     service: String,
-    /// Its port. Several need names, which can say the protocol: http=9080, grpc=9090, tcp=5432
-    #[arg(long, value_name = "[NAME=]PORT", required = true)]
+    /// Its port, which a new service needs. Several need names, which can say the protocol: http=9080, grpc=9090,
+    /// tcp=5432
+    #[arg(long, value_name = "[NAME=]PORT")]
     port: Vec<PortArgument>,
-    /// An instance's address or host name. By default, the gateway's own address
+    /// An instance's address or host name. For a new service, the gateway's own address by default
     #[arg(long, value_name = "HOST", value_parser = instance)]
     at: Vec<String>,
     /// Check the instances: a path to GET, tcp for a connection, tls for a handshake, or grpc
     #[arg(long, value_name = "PATH|tcp|tls|grpc")]
     health: Option<String>,
+    /// Remove the health check
+    #[arg(long, conflicts_with = "health")]
+    no_health: bool,
     /// The instances have sidecars
     #[arg(long)]
     sidecar: bool,
+    /// The instances have no sidecars
+    #[arg(long, conflicts_with = "sidecar")]
+    no_sidecar: bool,
     /// Offer it to this cluster only
     #[arg(long)]
     private: bool,
+    /// Offer it to other clusters too
+    #[arg(long, conflicts_with = "private")]
+    no_private: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -90,17 +102,63 @@ fn instance(text: &str) -> Result<String, String> {
 }
 
 impl Args {
-    /// The manifest, in the short form.
+    /// Returns the manifest for `file`: its present content with the flags applied, or a new one.
+    fn apply_to(&self, file: &Path, service: &ServiceName, own: IpAddr) -> Result<ManifestUpdate, CliError> {
+        let failed = |why| CliError::Failed(format!("cannot update {}, so edit it yourself: {why}", file.display()));
+        let existing = match fs::read_to_string(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+            read => read.map_err(|error| failed(error.to_string()))?,
+        };
+        if let Some(updated) = update(&existing, self.stated_fields(service)?).map_err(failed)? {
+            return Ok(updated);
+        }
+        check_is_new(file, service)?;
+        Ok(ManifestUpdate { text: self.manifest(service, own)? + &existing, changes: Vec::new() })
+    }
+
+    /// Returns the fields of the short form that the given flags decide. Null removes a field.
+    fn stated_fields(&self, service: &ServiceName) -> Result<Value, CliError> {
+        let mut stated = json!({"service": service.to_string()});
+        match self.port.as_slice() {
+            [] => {}
+            [PortArgument(None, number)] => {
+                stated["port"] = json!(number);
+                stated["ports"] = Value::Null;
+            }
+            _ => {
+                stated["port"] = Value::Null;
+                stated["ports"] = self.named_ports()?.into_iter().collect();
+            }
+        }
+        if !self.at.is_empty() {
+            stated["instances"] = json!(self.at);
+        }
+        if self.health.is_some() || self.no_health {
+            stated["health"] = json!(self.health);
+        }
+        if self.sidecar || self.no_sidecar {
+            stated["sidecar"] = self.sidecar.into();
+        }
+        if self.private || self.no_private {
+            stated["export"] = self.no_private.into();
+        }
+        Ok(stated)
+    }
+
+    fn named_ports(&self) -> Result<Vec<(&str, u16)>, CliError> {
+        let named = self.port.iter().map(|PortArgument(name, number)| Some((name.as_ref()?.as_str(), *number)));
+        let named: Option<Vec<_>> = named.collect();
+        named.ok_or_else(|| CliError::Usage("--port: several ports need names, as in http=9080".to_owned()))
+    }
+
+    /// Returns the manifest of a new service, in the short form.
     fn manifest(&self, service: &ServiceName, own: IpAddr) -> Result<String, CliError> {
         let ports = match self.port.as_slice() {
+            [] => return Err(CliError::Usage(format!("--port is missing: {service} is a new service"))),
             [PortArgument(None, number)] => format!("port: {number}\n"),
-            ports => {
-                let named =
-                    ports.iter().map(|PortArgument(name, number)| Some(format!("{}: {number}", name.as_ref()?)));
-                let named: Option<Vec<String>> = named.collect();
-                let named = named
-                    .ok_or_else(|| CliError::Usage("--port: several ports need names, as in http=9080".to_owned()))?;
-                format!("ports: {{{}}}\n", named.join(", "))
+            _ => {
+                let named = self.named_ports()?.into_iter().map(|(name, number)| format!("{name}: {number}"));
+                format!("ports: {{{}}}\n", Vec::from_iter(named).join(", "))
             }
         };
         let instances = if self.at.is_empty() { vec![own.to_string()] } else { self.at.clone() };
@@ -134,7 +192,7 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
     let control = config["listen"]["control"].as_str().and_then(|address| address.parse::<SocketAddr>().ok());
     let own =
         control.ok_or_else(|| CliError::Failed("the gateway does not say its address: give --at".to_owned()))?.ip();
-    let ManifestUpdate { text, changes } = updated_manifest(&file, args.manifest(&service, own)?)?;
+    let ManifestUpdate { text, changes } = args.apply_to(&file, &service, own)?;
     write_manifest(&file, &text, own)?;
     if matches!(asker.output, Output::Table) {
         changes.iter().try_for_each(|change| print(&format!("{change}\n")))?;
@@ -148,8 +206,9 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
         ));
     }
     let host = known.host;
+    let port = args.port.first().map(|port| format!(":{}", port.1)).unwrap_or_default();
     let result = json!({"service": service, "file": file, "changes": changes});
-    tell_of(asker, &result, &format!("{service} is offered as {host}:{}", args.port[0].1))
+    tell_of(asker, &result, &format!("{service} is offered as {host}{port}"))
 }
 
 pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
@@ -159,14 +218,22 @@ pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
     tell_of(asker, &json!({"service": service, "file": file}), &format!("{service} is withdrawn"))
 }
 
-/// Returns the `stated` manifest, merged into `file` if that exists.
-fn updated_manifest(file: &Path, stated: String) -> Result<ManifestUpdate, CliError> {
-    let updated = match fs::read_to_string(file) {
-        Ok(existing) => update(&existing, &stated),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(ManifestUpdate { text: stated, changes: Vec::new() }),
-        Err(error) => Err(error.to_string()),
+/// Fails if another file beside `file` defines the service. That definition would stay in use, and the new file would
+/// only add an export to it.
+fn check_is_new(file: &Path, service: &ServiceName) -> Result<(), CliError> {
+    let directory = file.parent().unwrap_or(file);
+    let checked = isthmus_sources::check(directory, &ReadOptions::default());
+    let checked = checked.map_err(|error| CliError::Failed(format!("{}: {error}", directory.display())))?;
+    let object = ObjectIdentity {
+        group: String::new(),
+        kind: "Service".to_owned(),
+        namespace: service.namespace.to_string(),
+        name: service.name.to_string(),
     };
-    updated.map_err(|why| CliError::Failed(format!("cannot update {}, so edit it yourself: {why}", file.display())))
+    if checked.objects.contains(&object) {
+        return Err(CliError::Failed(format!("another file in {} defines {service}: edit that", directory.display())));
+    }
+    Ok(())
 }
 
 /// Validates a draft and renames it, so that the gateway never reads a partial or invalid file.
@@ -261,6 +328,45 @@ mod tests {
         args.args.manifest(&service, [10, 0, 0, 5].into()).map_err(|error| error.to_string())
     }
 
+    const PRIVATE: &str =
+        "service: shop/db\nport: 80\ninstances: [\"10.0.7.1\"]\nhealth: {path: /a}\nsidecar: true\nexport: false\n";
+
+    /// Runs the command for `shop/db` in a directory whose file `name` has [`PRIVATE`].
+    fn again(name: &str, flags: &str) -> Result<ManifestUpdate, String> {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::write(directory.path().join(name), PRIVATE).expect("written");
+        let words = ["add", "shop/db"].into_iter().chain(flags.split_whitespace());
+        let args = Add::try_parse_from(words).map_err(|error| error.to_string())?.args;
+        let file = directory.path().join("own.yaml");
+        args.apply_to(&file, &"shop/db".parse().expect("valid"), [10, 0, 0, 5].into())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn each_flag_changes_only_its_own_setting() {
+        for (flags, expected) in [
+            ("", &[][..]),
+            ("--port 80 --sidecar --private", &[]),
+            ("--at 10.0.7.1 --at 10.0.7.2", &[r#"instances: ["10.0.7.1"] -> ["10.0.7.1","10.0.7.2"]"#]),
+            ("--port 81", &["port: 80 -> 81"]),
+            ("--port http=81", &["port: 80 -> none", r#"ports: none -> {"http":81}"#]),
+            ("--health /b", &[r#"health: {"path":"/a"} -> {"path":"/b"}"#]),
+            ("--no-health", &[r#"health: {"path":"/a"} -> none"#]),
+            ("--no-sidecar", &["sidecar: true -> false"]),
+            ("--no-private", &["export: false -> true"]),
+        ] {
+            let updated = again("own.yaml", flags).expect(flags);
+            assert_eq!(Vec::from_iter(updated.changes.iter().map(ToString::to_string)), expected, "{flags}");
+            assert_eq!(updated.text.contains("export: false"), flags != "--no-private", "{flags}");
+        }
+        assert!(again("own.yaml", "--private --no-private").is_err());
+    }
+
+    #[test]
+    fn a_service_of_another_file_is_not_exported_by_a_second_one() {
+        assert!(again("other.yaml", "--port 80").expect_err("it exists").contains("another file"));
+    }
+
     #[test]
     fn create_writes_a_short_form_service_from_its_flags() {
         let expected = "service: default/reviews\nport: 9080\ninstances: [\"10.0.0.5\"]\nhealth: \"/healthz\"\n";
@@ -271,6 +377,7 @@ mod tests {
         assert!(written("db --port 1 --at DB.example.com.").is_ok_and(|text| text.contains(r#"["db.example.com"]"#)));
         for (args, why) in [
             ("db --port 1 --at db.example.com:1", "its port in --port"),
+            ("reviews", "--port is missing"),
             ("reviews --port 0", "not a port"),
             ("reviews --port 1 --port 2", "need names"),
             ("a/b/c --port 1", "a/b/c"),

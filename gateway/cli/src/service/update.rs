@@ -1,4 +1,4 @@
-//! Applies the flags of `isthmus service create` to a manifest that exists, and keeps everything that has no flag.
+//! Applies the flags of `isthmus service create` to a manifest that exists, and keeps everything else.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::yaml_edit::{with_value, without_key};
 
-/// The fields that the command's flags decide. A flag that is left out resets its field.
+/// The fields that the command's flags decide.
 const FLAG_FIELDS: [&str; 6] = ["port", "ports", "instances", "health", "sidecar", "export"];
 
 /// A manifest's new text, and how it differs from the former one.
@@ -32,19 +32,19 @@ impl fmt::Display for FieldChange {
     }
 }
 
-/// Changes the `existing` manifest to the values in `stated`, which is the manifest of the flags alone.
+/// Changes the `existing` manifest to the values in `stated`, which has `service` and the fields of the given flags.
+/// Null removes a field. Returns `None` if `existing` has no document.
 ///
 /// # Errors
 /// If that would lose or change anything else in the file.
-pub(super) fn update(existing: &str, stated: &str) -> Result<ManifestUpdate, String> {
+pub(super) fn update(existing: &str, mut stated: Value) -> Result<Option<ManifestUpdate>, String> {
     let mut documents: Vec<Value> =
         serde_saphyr::from_multiple(existing).map_err(|error| format!("it is not valid YAML: {error}"))?;
-    let Some(first) = documents.first_mut() else {
-        return Ok(ManifestUpdate { text: format!("{stated}{existing}"), changes: Vec::new() });
-    };
-    let mut stated: Value = serde_saphyr::from_str(stated).map_err(|error| error.to_string())?;
-    if first["health"].is_object() {
-        stated["health"] = merge_health(first["health"].clone(), &stated["health"]);
+    let Some(first) = documents.first_mut() else { return Ok(None) };
+    if first["health"].is_object()
+        && let Some(request) = stated["health"].as_str()
+    {
+        stated["health"] = merge_health(first["health"].clone(), request);
     }
     let is_same_service = qualified_name(first) == qualified_name(&stated);
     let fields =
@@ -54,10 +54,7 @@ pub(super) fn update(existing: &str, stated: &str) -> Result<ManifestUpdate, Str
     let mut changes = Vec::new();
     for field in FLAG_FIELDS {
         let from = fields.get(field).cloned().unwrap_or_else(|| default_of(field));
-        let to = stated.get(field).cloned().unwrap_or_else(|| default_of(field));
-        if from == to {
-            continue;
-        }
+        let Some(to) = stated.get(field).filter(|to| **to != from).cloned() else { continue };
         if to == default_of(field) {
             text = without_key(&text, field);
             fields.remove(field);
@@ -72,7 +69,7 @@ pub(super) fn update(existing: &str, stated: &str) -> Result<ManifestUpdate, Str
     if serde_saphyr::from_multiple::<Value>(&text).ok() != Some(documents) {
         return Err("its fields do not each begin a line".to_owned());
     }
-    Ok(ManifestUpdate { text, changes })
+    Ok(Some(ManifestUpdate { text, changes }))
 }
 
 fn qualified_name(manifest: &Value) -> Option<(&str, &str)> {
@@ -89,16 +86,16 @@ fn default_of(field: &str) -> Value {
 }
 
 /// Applies `--health` to a check in the long form. The flag chooses the request; the other settings stay.
-fn merge_health(mut check: Value, flag: &Value) -> Value {
-    let (Some(request), Some(fields)) = (flag.as_str(), check.as_object_mut()) else { return check };
+fn merge_health(mut check: Value, request: &str) -> Value {
+    let Some(fields) = check.as_object_mut() else { return check };
     fields.remove("path");
     let grpc = fields.remove("grpc").filter(Value::is_string);
     match request {
         "tcp" => drop(fields.remove("tls")),
         "tls" => drop(fields.insert("tls".to_owned(), true.into())),
         "grpc" => drop(fields.insert("grpc".to_owned(), grpc.unwrap_or(true.into()))),
-        path if path.starts_with('/') => drop(fields.insert("path".to_owned(), flag.clone())),
-        _ => return flag.clone(),
+        path if path.starts_with('/') => drop(fields.insert("path".to_owned(), path.into())),
+        _ => return request.into(),
     }
     check
 }
@@ -109,8 +106,12 @@ mod tests {
 
     const STATED: &str = "service: shop/db\nport: 5432\ninstances: [\"10.0.0.1\"]\n";
 
+    fn updated(existing: &str, stated: &str) -> Result<ManifestUpdate, String> {
+        update(existing, serde_saphyr::from_str(stated).expect("YAML")).map(|update| update.expect("a document"))
+    }
+
     fn changes(existing: &str, stated: &str) -> Vec<String> {
-        update(existing, stated).expect("updated").changes.iter().map(ToString::to_string).collect()
+        updated(existing, stated).expect("updated").changes.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -123,20 +124,10 @@ mod tests {
         ] {
             let existing = format!("{STATED}{own}");
             let stated = STATED.replace("10.0.0.1", "10.0.0.2");
-            assert_eq!(update(&existing, &stated).expect(own).text, format!("{stated}{own}"));
+            assert_eq!(updated(&existing, &stated).expect(own).text, format!("{stated}{own}"));
             assert_eq!(changes(&existing, &stated), [r#"instances: ["10.0.0.1"] -> ["10.0.0.2"]"#]);
             assert!(changes(&existing, STATED).is_empty());
         }
-    }
-
-    #[test]
-    fn a_flag_that_is_left_out_resets_its_field_visibly() {
-        let existing = format!("{STATED}health: tcp\nsidecar: true\nexport: false\n");
-        assert_eq!(update(&existing, STATED).expect("updated").text, STATED);
-        assert_eq!(
-            changes(&existing, STATED),
-            ["health: \"tcp\" -> none", "sidecar: true -> false", "export: false -> true"]
-        );
     }
 
     #[test]
@@ -148,8 +139,8 @@ mod tests {
             ("tls", r#"{"every":"1s","tls":true}"#),
             ("grpc", r#"{"every":"1s","grpc":true}"#),
         ] {
-            let updated = update(&existing, &format!("{STATED}health: {flag}\n")).expect(flag);
-            assert_eq!(updated.text, format!("{STATED}health: {check}\n"));
+            let result = updated(&existing, &format!("{STATED}health: {flag}\n")).expect(flag);
+            assert_eq!(result.text, format!("{STATED}health: {check}\n"));
         }
     }
 
@@ -161,7 +152,7 @@ mod tests {
             ("service: shop/other\n", "short form"),
             ("{service: shop/db, port: 1, export_to: [us-west]}\n", "begin a line"),
         ] {
-            assert!(update(existing, STATED).expect_err(existing).contains(why), "{existing}");
+            assert!(updated(existing, STATED).expect_err(existing).contains(why), "{existing}");
         }
     }
 }

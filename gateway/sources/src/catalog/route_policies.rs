@@ -34,6 +34,9 @@ impl RoutePolicy for LimitRecord {
 
     fn add_to_rule(&self, rule: &mut RouteRule, route: &RouteName) {
         rule.limits = self.limits(route);
+        if self.is_broken {
+            close_rule(rule, "BackendTrafficPolicy");
+        }
     }
 
     fn is_in(rule: &RouteRule) -> bool {
@@ -51,16 +54,19 @@ impl RoutePolicy for ProcessorRecord {
     fn add_to_rule(&self, rule: &mut RouteRule, _: &RouteName) {
         match &self.processors {
             Some(processors) => rule.processors = processors.clone(),
-            None => {
-                let body = "the EnvoyExtensionPolicy of this route is invalid".to_owned();
-                rule.action = RouteAction::Respond(DirectResponse { status: 500, body });
-            }
+            None => close_rule(rule, "EnvoyExtensionPolicy"),
         }
     }
 
     fn is_in(rule: &RouteRule) -> bool {
         !rule.processors.is_empty()
     }
+}
+
+/// Has a rule respond with an error, because its policy of this `kind` is invalid.
+fn close_rule(rule: &mut RouteRule, kind: &str) {
+    let body = format!("the {kind} of this route is invalid");
+    rule.action = RouteAction::Respond(DirectResponse { status: 500, body });
 }
 
 pub(super) type PolicyList<'a, P> = Vec<(&'a ObjectKey, &'a P)>;

@@ -4,11 +4,13 @@
 mod conflicts;
 mod manifest;
 mod records;
+mod schema;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::rules::ingress::{IngressListener, IngressService};
+use isthmus_model::rules::ingress::{IngressListener, IngressService, StatusReason};
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
@@ -17,6 +19,7 @@ use serde_json::Value;
 
 pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT, listener_claims};
 pub use manifest::INVALID_PARAMETERS;
+use manifest::UNSUPPORTED_VALUE;
 pub use records::IngressSharing;
 pub(super) use records::{IngressRecord, NamespaceLabels, Records};
 
@@ -63,6 +66,21 @@ pub fn name_in_istio(gateway: &NamespacedName) -> Option<&str> {
     gateway.name.strip_prefix(ISTIO)
 }
 
+/// Has a listener serve nothing, because it cannot restrict its clients as written. Unlike a listener without a
+/// protocol, it keeps its port and hosts. A listener for a wildcard would otherwise get its clients, and the routes
+/// that are attached to both would serve them unchecked.
+pub(crate) fn close_listener(listener: &mut IngressListener, message: String) {
+    listener.namespaces = Some(BTreeSet::new());
+    listener.secrets.clear();
+    listener.unresolved = Some(StatusReason::new(UNSUPPORTED_VALUE, message));
+}
+
+/// Returns the reason why a listener keeps its port and hosts, but accepts no route.
+#[must_use]
+pub fn closed_reason(listener: &IngressListener) -> Option<&StatusReason> {
+    listener.unresolved.as_ref().filter(|unresolved| unresolved.reason == UNSUPPORTED_VALUE)
+}
+
 /// A kind of the ingress's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum IngressKind {
@@ -82,13 +100,21 @@ impl IngressKind {
         Some(if self == Self::ListenerSet { of_set(&namespace, &name) } else { NamespacedName { namespace, name } })
     }
 
+    /// Returns the kind and the name of the object with this key, for messages.
+    pub(super) fn describe(self, NamespacedName { namespace, name }: &NamespacedName) -> String {
+        match self {
+            Self::GatewayClass => format!("{self:?} {name}"),
+            _ => format!("{self:?} {namespace}/{}", name.trim_start_matches(SET)),
+        }
+    }
+
     /// Reads an object. `None` if it is of other software.
     fn read_record(self, name: &NamespacedName, object: &DynamicObject) -> Option<IngressRecord> {
         let spec = &object.data["spec"];
         let since = object.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |created| created.0.as_second());
         match self {
             Self::Gateway | Self::ListenerSet => {
-                let mut record = manifest::read(&name.namespace, since, spec);
+                let mut record = manifest::read(&name.namespace, since, &object.data);
                 // Ignore errors here, so that an invalid health check path does not close the listeners. The object's
                 // status reports them.
                 record.gateway.health_path =
@@ -97,10 +123,11 @@ impl IngressKind {
             }
             Self::GatewayClass => (spec["controllerName"] == CONTROLLER).then(|| {
                 let reference = &spec["parametersRef"];
-                IngressRecord::Class(manifest::parameters(
-                    reference,
-                    reference["namespace"].as_str().and_then(|name| name.parse().ok()),
-                ))
+                let namespace = reference["namespace"].as_str().and_then(|name| name.parse().ok());
+                IngressRecord::Class {
+                    parameters: manifest::parameters(reference, namespace),
+                    remarks: manifest::unknown_fields(&object.data, &schema::CLASS),
+                }
             }),
             Self::Service => {
                 let serves =
@@ -183,21 +210,20 @@ pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
         }
         "Gateway" if spec["gatewayClassName"] == INGRESS => {}
         "ListenerSet" => {}
+        "GatewayClass" if spec["controllerName"] == CONTROLLER => {
+            return Some(manifest::unknown_fields(manifest, &schema::CLASS));
+        }
         "Gateway" | "GatewayClass" => return Some(Vec::new()),
         _ => return None,
     }
     let namespace = metadata["namespace"].as_str().unwrap_or(DEFAULT_NAMESPACE).parse().ok()?;
-    let mut gateway = manifest::read(&namespace, 0, spec).gateway;
+    let manifest::GatewayRecord { mut gateway, remarks: mut errors, .. } = manifest::read(&namespace, 0, manifest);
     conflicts::within(&mut gateway);
     let problem = |listener: IngressListener| {
         let reason = format!("listener {}: {}", listener.name, listener.protocol.err().or(listener.unresolved)?);
         Some(FieldError::about(listener.name, reason))
     };
-    let refused = gateway.refused.map(|refusal| FieldError::new(refusal.message));
-    let ignored =
-        manifest::without_effect(spec).into_iter().map(|field| FieldError::new(format!("{field} has no effect here")));
-    let mut errors =
-        refused.into_iter().chain(gateway.listeners.into_iter().filter_map(problem)).chain(ignored).collect();
+    errors.extend(gateway.listeners.into_iter().filter_map(problem));
     health_path(&metadata["annotations"], &mut errors);
     Some(errors)
 }

@@ -282,7 +282,7 @@ impl KubeIndex {
             listed.insert((key.namespace.clone(), key.name.clone()));
         }
         let known = self.objects.entry(key.clone()).or_default();
-        let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (ProblemSeverity::Warning, warning)).collect();
+        let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (warning.severity(), warning)).collect();
         // While the last valid version stays in use, keep its parent gateways: its backends were not checked for the
         // new parents.
         let parents = if object.is_err() && known.was_valid { known.parents.clone() } else { parents };

@@ -82,9 +82,12 @@ impl ClusterSurvey {
         timeout(LIST_WITHIN, listing).await.map_err(late)??;
         let mut index = following.index;
         let class = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().expect("a label"), name: ISTIO_CLASS.into() };
-        index.apply(IndexUpdate::Ingress(IngressKind::GatewayClass, class, Some(IngressRecord::Class(Ok(None)))));
+        let record = IngressRecord::Class { parameters: Ok(None), remarks: Vec::new() };
+        index.apply(IndexUpdate::Ingress(IngressKind::GatewayClass, class, Some(record)));
         let mut survey = Self { catalog: index.catalog(), remarks: BTreeMap::new() };
-        for problem in index.problems_up_to(PROBLEMS_MAX).list {
+        // Gateways of the Gateway API are judged by their listeners.
+        let problems = index.problems_up_to(PROBLEMS_MAX).list.into_iter();
+        for problem in problems.filter(|problem| problem.cause != Some(ProblemCause::GatewayField)) {
             let Some(object) = problem.object else { return Err(problem.reason) };
             // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would
             // fail.

@@ -40,6 +40,7 @@ pub(crate) struct Spec {
 }
 
 #[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct AuthzProviderRef {
     name: String,
 }

@@ -78,10 +78,12 @@ pub(crate) struct ProcessorRecord {
 }
 
 impl ProcessorRecord {
-    /// Returns the fallback for an invalid policy, or `None` if all its processors fail open.
+    /// Returns the fallback for an invalid policy, or `None` if it has only processors that fail open.
     pub(crate) fn closed(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Option<Self> {
         let mut processors = manifest["spec"]["extProc"].as_array().into_iter().flatten();
-        let is_needed = processors.any(|processor| processor["failOpen"] != true);
+        let mut fields = manifest["spec"].as_object().into_iter().flatten();
+        let is_needed = processors.any(|processor| processor["failOpen"] != true)
+            || fields.any(|(name, _)| !["extProc", "targetRef", "targetRefs"].contains(&name.as_str()));
         let targets = || RouteTargets::of_unreadable(manifest, namespace, options);
         is_needed.then(|| Self { targets: targets(), processors: None })
     }

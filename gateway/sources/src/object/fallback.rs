@@ -8,13 +8,13 @@ use serde_json::Value;
 
 use super::kinds::{group_kind_versions, is_typo};
 use super::{
-    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, Object, ObjectKey, ObjectKind,
-    PeerAuthenticationRecord, PluginRecord, PolicyRecord, PolicySelector, ProcessorRecord, ReadOptions, SidecarRecord,
-    TokenRecord, authorization_policy, check_name,
+    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, LimitRecord, Object, ObjectKey,
+    ObjectKind, PeerAuthenticationRecord, PluginRecord, PolicyRecord, PolicySelector, ProcessorRecord, ReadOptions,
+    SidecarRecord, TokenRecord, authorization_policy, check_name,
 };
 
 /// The kinds that restrict access.
-const RESTRICTING: [ObjectKind; 7] = [
+const RESTRICTING: [ObjectKind; 8] = [
     ObjectKind::Sidecar,
     ObjectKind::AuthorizationPolicy,
     ObjectKind::PeerAuthentication,
@@ -22,6 +22,7 @@ const RESTRICTING: [ObjectKind; 7] = [
     ObjectKind::WasmPlugin,
     ObjectKind::BackendTlsPolicy,
     ObjectKind::ExtensionPolicy,
+    ObjectKind::BackendTrafficPolicy,
 ];
 
 impl ObjectKind {
@@ -42,7 +43,8 @@ pub(super) fn check_places(manifest: &Value) -> Result<(), FieldError> {
 }
 
 /// Returns the stand-in for an invalid object. An access policy then denies every caller of its workloads, a TLS policy
-/// fails every call to its Services, and routes that require an external processor respond with an error.
+/// fails every call to its Services, and routes that require an external processor or a rate limit respond with an
+/// error.
 pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Option<Object> {
     let target = || PolicySelector::of_unreadable(manifest, &key.namespace, options);
     match key.kind {
@@ -57,6 +59,9 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
         ObjectKind::BackendTlsPolicy => Some(Object::BackendTlsPolicy(BackendTlsRecord::closed(manifest))),
         ObjectKind::ExtensionPolicy => {
             ProcessorRecord::closed(manifest, &key.namespace, options).map(Object::ExtensionPolicy)
+        }
+        ObjectKind::BackendTrafficPolicy => {
+            LimitRecord::closed(manifest, &key.namespace, options).map(Object::BackendTrafficPolicy)
         }
         ObjectKind::DestinationRule => {
             DestinationRecord::closed(manifest, &key.namespace).map(Box::new).map(Object::DestinationRule)

@@ -2,8 +2,9 @@
 //! service.
 //!
 //! An unsupported field rejects the whole route, and the error names the field: a rule without one of its conditions
-//! would match more than it says.
+//! would match more than it says. In a filter, it closes the rule (`closed.rs`).
 
+mod closed;
 pub(crate) mod connections;
 mod cors;
 mod external_auth;
@@ -30,6 +31,8 @@ use rule_name::rule_name;
 use super::{FieldError, ReadOptions, label};
 use crate::problem::ProblemCause;
 
+pub(crate) use closed::read_with_closed_rules;
+pub(crate) use external_auth::body_limit_notices;
 pub(crate) use manifest::Manifest;
 
 /// Validates the HTTPRoute `name`.

@@ -15,6 +15,8 @@ use serde_json::Value;
 
 use super::health::health_path;
 use super::{FieldError, ReadOptions};
+use crate::kube::gateways::close_listener;
+use crate::problem::ProblemCause;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -23,6 +25,9 @@ pub(crate) type Manifest = super::Manifest<Spec>;
 const SERVERS_MAX: usize = 64;
 /// The most `credentialNames`, as in Istio.
 const SECRETS_MAX: usize = 2;
+/// The fields of Istio's TLS settings that have no effect, with spaces between them.
+const UNUSED_TLS_FIELDS: &str =
+    "caCertificates cipherSuites insecureSkipVerify maxProtocolVersion privateKey serverCertificate tlsCertificates";
 const NO_SECRET: &str = "tls: name a Secret in credentialName";
 const UNCHECKED: &str = "tls: subjectAltNames, verifyCertificateHash, verifyCertificateSpki and caCrl cannot be checked, so a \
                          server that asks for certificates admits nobody: leave them out";
@@ -72,6 +77,9 @@ struct TlsSpec {
     verify_certificate_hash: Vec<Value>,
     verify_certificate_spki: Vec<Value>,
     ca_crl: Option<Value>,
+    /// The [`UNUSED_TLS_FIELDS`], and unknown ones.
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
 }
 
 /// Reads a Gateway. Servers that are not served are reported.
@@ -99,6 +107,7 @@ pub(crate) fn convert(
         if server.bind.is_some() {
             warnings.push(FieldError::about("bind", "bind has no effect here: the ingress listens on all addresses"));
         }
+        let unknown = server.tls.as_ref().and_then(|tls| tls.report_other_fields(warnings));
         for host in &server.hosts {
             let mut listener = listener(server, host, namespace);
             if let Some((label, value)) = others {
@@ -121,6 +130,9 @@ pub(crate) fn convert(
             if let Some(reason) = listener.protocol.as_ref().err().map(|refusal| refusal.message.as_str()).or(closed) {
                 warnings.push(FieldError::about(&server.port.protocol, format!("servers: {reason}")));
             }
+            if let Some(reason) = &unknown {
+                close_listener(&mut listener, reason.clone());
+            }
             listeners.push(listener);
         }
     }
@@ -128,6 +140,19 @@ pub(crate) fn convert(
 }
 
 impl TlsSpec {
+    /// Reports the fields that are not followed. Returns the reason to close the server, if one of them is unknown.
+    fn report_other_fields(&self, warnings: &mut Vec<FieldError>) -> Option<String> {
+        for field in self.others.keys() {
+            if !UNUSED_TLS_FIELDS.split(' ').any(|known| known == field) {
+                let reason = format!("servers: field tls.{field} is not known, so the server admits nobody");
+                warnings.push(FieldError::about(field, &reason).with_cause(ProblemCause::Closed));
+                return Some(reason);
+            }
+            warnings.push(FieldError::about(field, format!("servers: tls.{field} has no effect here")));
+        }
+        None
+    }
+
     /// Returns the protocol of a server that names `protocol`, and the clients that it admits if it asks for
     /// certificates.
     fn served(&self, protocol: &str) -> Result<(ListenerProtocol, Option<ClientMode>), String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use isthmus_model::name::NamespacedName;
+use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{CONDITIONS_MAX, LIMITS_MAX, Match, NameValueMatch, RateLimit, valid};
 use isthmus_model::rules::text::TextMatch;
@@ -18,6 +18,11 @@ use super::{FieldError, ReadOptions};
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
+/// The other fields of Envoy Gateway's schema, with spaces between them.
+const UNUSED_FIELDS: &str = "admissionControl bandwidthLimit circuitBreaker compression compressor connection dns \
+    faultInjection healthCheck http1 http2 http3 httpUpgrade loadBalancer mergeType proxyProtocol requestBuffer \
+    responseOverride retry routingType targetSelectors tcpKeepalive telemetry timeout useClientProtocol";
+
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Spec {
@@ -25,7 +30,7 @@ pub(crate) struct Spec {
     #[serde(default)]
     target_refs: Vec<RouteTargetRef>,
     rate_limit: Option<RateLimitSpec>,
-    /// Fields that have no effect.
+    /// The [`UNUSED_FIELDS`], and unknown ones.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
@@ -88,6 +93,9 @@ struct HeaderSpec {
 #[serde(deny_unknown_fields)]
 struct MethodSpec {
     value: String,
+    /// Only `false` is supported, which the API server adds.
+    #[serde(default)]
+    invert: bool,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -96,6 +104,9 @@ struct SourceSpec {
     value: String,
     #[serde(rename = "type")]
     kind: Option<String>,
+    /// Only `false` is supported, which the API server adds.
+    #[serde(default)]
+    invert: bool,
 }
 
 /// Rate limits for a set of routes. Each route has its own counters.
@@ -103,14 +114,28 @@ struct SourceSpec {
 pub(crate) struct LimitRecord {
     pub(crate) targets: RouteTargets,
     limits: Vec<RateLimit>,
+    /// Whether this is the fallback for an invalid policy, and no request may pass.
+    pub(crate) is_broken: bool,
 }
 
 impl LimitRecord {
+    /// Returns the fallback for an invalid policy, or `None` if it has only fields without effect.
+    pub(crate) fn closed(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Option<Self> {
+        let is_harmless = |name: &String| is_unused(name) || ["targetRef", "targetRefs"].contains(&name.as_str());
+        let is_needed = !manifest["spec"].as_object()?.keys().all(is_harmless) || manifest.get("rateLimit").is_some();
+        let targets = RouteTargets::of_unreadable(manifest, namespace, options);
+        is_needed.then_some(Self { targets, limits: Vec::new(), is_broken: true })
+    }
+
     /// Returns the limits, with names specific to `route`.
     pub(crate) fn limits(&self, route: &RouteName) -> Arc<[RateLimit]> {
         let of_route = |limit: &RateLimit| RateLimit { name: format!("{} {route}", limit.name), ..limit.clone() };
         self.limits.iter().map(of_route).collect()
     }
+}
+
+fn is_unused(field: &str) -> bool {
+    UNUSED_FIELDS.split(' ').any(|known| known == field)
 }
 
 /// Reads a BackendTrafficPolicy.
@@ -125,6 +150,9 @@ pub(crate) fn convert(
 ) -> Result<LimitRecord, FieldError> {
     let created = manifest.created();
     let Spec { target_ref, target_refs, rate_limit, others } = manifest.spec;
+    if let Some(field) = others.keys().find(|field| !is_unused(field)) {
+        return Err(FieldError::about(field, format!("field spec.{field} is not known: check its spelling and place")));
+    }
     warnings.extend(others.into_keys().map(|field| {
         let reason = format!("{field} has no effect: only rateLimit is followed; use a DestinationRule");
         FieldError::about(field, reason)
@@ -142,7 +170,7 @@ pub(crate) fn convert(
     if limits.len() > LIMITS_MAX {
         return Err(FieldError::about("rules", format!("rateLimit: {LIMITS_MAX} rules at most are possible")));
     }
-    Ok(LimitRecord { targets, limits })
+    Ok(LimitRecord { targets, limits, is_broken: false })
 }
 
 fn limit(name: String, spec: RuleSpec, federated: bool) -> Result<RateLimit, FieldError> {
@@ -168,15 +196,18 @@ fn limit(name: String, spec: RuleSpec, federated: bool) -> Result<RateLimit, Fie
         federated,
     };
     for ClientSelector { headers, methods, source } in spec.client_selectors {
+        if methods.iter().any(|method| method.invert) || source.as_ref().is_some_and(|source| source.invert) {
+            return Err(FieldError::about("invert", "clientSelectors: invert is supported only for headers"));
+        }
         headers.into_iter().try_for_each(|header| select_header(&mut limit, header))?;
-        for MethodSpec { value } in methods {
+        for MethodSpec { value, .. } in methods {
             let known = valid::method(&value);
             known.map_err(|error| FieldError::about(&value, format!("methods: {value:?}: {error}")))?;
             if limit.of.method.replace(value).is_some() {
                 return Err(FieldError::about("methods", "clientSelectors.methods: write a rule for each method"));
             }
         }
-        if let Some(SourceSpec { value, kind }) = source {
+        if let Some(SourceSpec { value, kind, .. }) = source {
             let network: IpNet = value.parse().map_err(|_| {
                 FieldError::about(
                     &value,

@@ -8,6 +8,8 @@ use serde_json::Value;
 
 use super::{FieldError, ReadOptions};
 
+const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct RouteTargetRef {
@@ -61,7 +63,9 @@ impl RouteTargets {
         let spec = &manifest["spec"];
         let targets = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
         let read = |target: &Value| {
-            let target = RouteTargetRef { section_name: None, ..RouteTargetRef::deserialize(target).ok()? };
+            let text = |field: &str| target[field].as_str().map(str::to_owned);
+            let group = text("group").unwrap_or_else(|| GATEWAY_API.to_owned());
+            let target = RouteTargetRef { group, kind: text("kind")?, name: text("name")?, section_name: None };
             Self::read(std::iter::once(target), namespace, 0, options).ok()
         };
         let mut all = Self { routes: Vec::new(), gateways: Vec::new(), created: 0 };
@@ -77,9 +81,9 @@ impl RouteTargets {
 fn read_target(target: RouteTargetRef, namespace: &Label) -> Result<(Option<RouteKind>, NamespacedName), FieldError> {
     let RouteTargetRef { group, kind, name, section_name } = target;
     let kind = match (group.as_str(), kind.as_str()) {
-        ("gateway.networking.k8s.io", "HTTPRoute") => Some(RouteKind::Http),
-        ("gateway.networking.k8s.io", "GRPCRoute") => Some(RouteKind::Grpc),
-        ("gateway.networking.k8s.io", "Gateway") => None,
+        (GATEWAY_API, "HTTPRoute") => Some(RouteKind::Http),
+        (GATEWAY_API, "GRPCRoute") => Some(RouteKind::Grpc),
+        (GATEWAY_API, "Gateway") => None,
         _ => {
             let reason = format!("targetRefs: {kind} {name}: name HTTPRoutes, GRPCRoutes and Gateways");
             return Err(FieldError::about(kind, reason));

@@ -78,11 +78,16 @@ impl SidecarRecord {
         let mut fields = manifest["spec"].as_object().into_iter().chain(manifest.as_object()).flatten();
         let restricts = fields
             .any(|(name, policy)| name.to_ascii_lowercase().starts_with("outbound") && policy["mode"] != "ALLOW_ANY");
-        restricts.then(|| Self {
+        // A list of hosts restricts only under a wider scope's `REGISTRY_ONLY`. Its fallback inherits that mode, and so
+        // must not displace the Sidecar that sets it.
+        let spec = &manifest["spec"];
+        let has_scope = !labels.is_empty() || spec["workloadSelector"].is_null();
+        let lists_hosts = has_scope && !spec["egress"].is_null();
+        (restricts || lists_hosts).then(|| Self {
             labels,
-            created: i64::MIN,
-            has_outbound_policy: true,
-            egress: Arc::new(Egress { registry_only: true, hosts: Vec::new() }),
+            created: if restricts { i64::MIN } else { i64::MAX },
+            has_outbound_policy: restricts,
+            egress: Arc::new(Egress { registry_only: restricts, hosts: Vec::new() }),
         })
     }
 }

@@ -35,6 +35,7 @@ impl LabelSelector {
 
 /// An object that a policy names.
 #[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct TargetRef {
     #[serde(default)]
     group: String,
@@ -132,9 +133,9 @@ impl PolicySelector {
         let refs = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
         let mut target = Self::default();
         let mut is_named = false;
-        for TargetRef { kind, name, .. } in refs.filter_map(|target| TargetRef::deserialize(target).ok()) {
+        for (kind, name) in refs.filter_map(|target| target["kind"].as_str().zip(target["name"].as_str())) {
             is_named = true;
-            target.add(meant(&kind).unwrap_or_default(), &name, namespace, options);
+            target.add(meant(kind).unwrap_or_default(), name, namespace, options);
         }
         if is_named {
             target.keep_within(namespace, options);

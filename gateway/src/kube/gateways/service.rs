@@ -41,7 +41,7 @@ const CLAIMS_BYTES_MAX: usize = 200 << 10;
 const NAME_LEN_MAX: usize = 50;
 
 /// The ports that the Services need, by their Gateway; `None` is the shared one. A Gateway that is refused keeps its
-/// Service, and with it its address.
+/// Service, and with it its address, unless it has no `infrastructure`.
 fn wanted(catalog: &LocalCatalog) -> BTreeMap<Option<NamespacedName>, BTreeSet<u16>> {
     let mut wanted: BTreeMap<_, BTreeSet<u16>> = BTreeMap::new();
     for (name, gateway) in &catalog.gateways {

@@ -31,6 +31,8 @@ const SOURCE_RANGE_FIELDS: [&str; 2] =
 pub(super) enum SettingError {
     #[error("service.spec.{0} or its value is not supported; supported fields: {fields}", fields = SPEC_FIELDS.join(", "))]
     Unsupported(String),
+    #[error("service.{0} is not known: check its spelling and place")]
+    Unknown(String),
     #[error("{0} has a value of the wrong type: write labels and annotations in quotes")]
     WrongType(String),
     #[error("{0} is not among the fields that teams may set: ask the operator to list it in `ingress_team_fields`")]
@@ -46,6 +48,10 @@ pub(super) struct ServiceFields(BTreeMap<String, Value>);
 impl ServiceFields {
     /// Reads the entry `service` of a ConfigMap, which has Istio's form.
     pub(super) fn read(service: &Value) -> Result<Self, SettingError> {
+        let is_unknown = |field: &&String| !["apiVersion", "kind", "metadata", "spec"].contains(&field.as_str());
+        if let Some(field) = service.as_object().and_then(|fields| fields.keys().find(is_unknown)) {
+            return Err(SettingError::Unknown(field.clone()));
+        }
         let mut settings = Self::default();
         for (field, value) in service["spec"].as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
             if !SPEC_FIELDS.contains(&field.as_str()) || *value == "ExternalName" {
@@ -201,6 +207,8 @@ mod tests {
         for service in [annotated("a", true), json!({ "spec": { "allocateLoadBalancerNodePorts": "no" } })] {
             assert!(matches!(ServiceFields::read(&service), Err(SettingError::WrongType(_))), "{service}");
         }
+        let misplaced = json!({ "type": "ClusterIP" });
+        assert_eq!(ServiceFields::read(&misplaced), Err(SettingError::Unknown("type".to_owned())));
         let labels =
             json!({ "isthmus.dev/import-name": "a", "app.kubernetes.io/managed-by": "isthmus.dev", "team": "a" });
         let mut service = Value::Null;

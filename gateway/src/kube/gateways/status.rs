@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::ingress::{ClientMode, IngressGateway, IngressListener, IngressService, StatusReason};
-use isthmus_sources::{HOSTNAME_CONFLICT, INVALID_PARAMETERS, PROTOCOL_CONFLICT};
+use isthmus_sources::{HOSTNAME_CONFLICT, INVALID_PARAMETERS, PROTOCOL_CONFLICT, closed_reason};
 use serde_json::{Value, json};
 
 use super::{GROUP, Troubles};
@@ -51,14 +51,15 @@ impl StatusInputs<'_> {
         let of_secret = listener.secrets.iter().find_map(|secret| secrets.get(secret));
         let of_authority =
             listener.clients.iter().flat_map(|clients| &clients.authorities).find_map(|one| authorities.get(one));
-        let unresolved = (listener.unresolved.clone())
+        let closed = closed_reason(listener).cloned();
+        let unresolved = (listener.unresolved.clone().filter(|_| closed.is_none()))
             .or(of_secret.map(|reason| StatusReason::new("InvalidCertificateRef", reason.clone())))
             .or(of_authority.map(|reason| StatusReason::new("InvalidCACertificateRef", reason.clone())));
         let unchecked = self
             .unusable
             .all_authorities(listener)
             .map(|reason| StatusReason::new("NoValidCACertificate", reason.to_owned()));
-        let refused = listener.protocol.clone().err().or(unchecked);
+        let refused = listener.protocol.clone().err().or(closed).or(unchecked);
         let conflict =
             refused.clone().filter(|refusal| [HOSTNAME_CONFLICT, PROTOCOL_CONFLICT].contains(&refusal.reason.as_str()));
         // A listener is programmed if at least one of its certificates is usable.
@@ -237,6 +238,18 @@ mod tests {
         assert_eq!(reason(asked(), &[]).as_deref(), Some("AddressNotUsable"));
         assert_eq!(reason(asked(), &["192.0.2.1"]), None);
         assert_eq!(reason(Vec::new(), &[]).as_deref(), Some("AddressNotAssigned"));
+    }
+
+    #[test]
+    fn closed_listener_is_neither_accepted_nor_programmed() {
+        let listener = IngressListener {
+            unresolved: Some(StatusReason::new("UnsupportedValue", "filters are not supported".to_owned())),
+            ..IngressListener::new("a".to_owned(), 443, Ok(ListenerProtocol::Http))
+        };
+        assert_eq!(
+            reasons(vec![listener], &UnusableSecrets::default()),
+            ["ListenersNotValid Invalid", "UnsupportedValue ResolvedRefs Invalid NoConflicts"]
+        );
     }
 
     #[test]

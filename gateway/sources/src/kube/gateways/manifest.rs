@@ -1,4 +1,7 @@
 //! Reads a Gateway or a ListenerSet, whose schema the API server has checked.
+//!
+//! That schema may be newer than this reader, and a new field may restrict access. So an unknown field closes the
+//! listeners that it may concern, and is only reported where it concerns none.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +17,15 @@ use kube::core::Selector;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::GROUP;
+use super::{GROUP, schema};
+use crate::annotations;
+use crate::object::FieldError;
+use crate::problem::ProblemCause;
 
 /// The status reason for parameters that cannot be used.
 pub const INVALID_PARAMETERS: &str = "InvalidParameters";
-const UNSUPPORTED_VALUE: &str = "UnsupportedValue";
+pub(super) const UNSUPPORTED_VALUE: &str = "UnsupportedValue";
+const UNSUPPORTED_ADDRESS: &str = "UnsupportedAddress";
 /// The most listeners per object, as in the Gateway API.
 const LISTENERS_MAX: usize = 64;
 /// The option of a listener's TLS for the lowest version.
@@ -36,6 +43,12 @@ pub(in crate::kube) struct GatewayRecord {
     pub(super) sets_from: Allowed,
     /// The checks of clients by port, also for the listeners of ListenerSets. `None` stands for all other ports.
     pub(super) frontend: BTreeMap<Option<u16>, Option<Frontend>>,
+    /// The reason why each listener is [closed](super::close_listener), if it is.
+    pub(super) closed: Vec<Option<String>>,
+    /// The reason why all listeners that terminate TLS are closed, also those of ListenerSets.
+    pub(super) closed_tls: Option<String>,
+    /// The fields that are not followed, and their consequences.
+    pub(super) remarks: Vec<FieldError>,
 }
 
 /// A choice of namespaces.
@@ -103,11 +116,24 @@ pub(super) fn parameters(reference: &Value, own: Option<Label>) -> Result<Option
     (!reference.is_null()).then(|| referred(reference, "ConfigMap", "", own).ok_or_else(refusal)).transpose()
 }
 
-/// Reads the `spec` of an object of the namespace `own`.
-pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
-    let listeners =
-        items(&spec["listeners"]).take(LISTENERS_MAX).filter_map(|one| GatewayListenerSpec::deserialize(one).ok());
-    let (listeners, routes_from) = listeners.map(|listener| listener.read(own)).unzip();
+/// Reads an object of the namespace `own`.
+pub(super) fn read(own: &Label, since: i64, manifest: &Value) -> GatewayRecord {
+    let spec = &manifest["spec"];
+    let mut remarks = Vec::new();
+    let mut listeners = Vec::new();
+    let mut routes_from = Vec::new();
+    let mut closed = Vec::new();
+    for written in items(&spec["listeners"]).take(LISTENERS_MAX) {
+        let Ok(parsed) = GatewayListenerSpec::deserialize(written) else { continue };
+        let reason = parsed.reason_to_close(written);
+        let name = &parsed.name;
+        remarks.extend(reason.iter().map(|reason| closing(name, format!("listener {name} serves nothing: {reason}"))));
+        let (listener, from) = parsed.read(own);
+        listeners.push(listener);
+        routes_from.push(from);
+        closed.push(reason);
+    }
+
     let parent = spec["parentRef"]["name"].as_str().map(|name| {
         let namespace = spec["parentRef"]["namespace"].as_str().and_then(|namespace| namespace.parse().ok());
         let is_gateway = spec["parentRef"]["kind"].as_str().is_none_or(|kind| kind == "Gateway");
@@ -120,7 +146,22 @@ pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
         Ok(infrastructure) => (infrastructure, None),
         Err(refusal) => (Infrastructure::default(), Some(refusal)),
     };
-    let infrastructure = parent.is_none().then_some(infrastructure);
+    remarks.extend(refused.iter().map(|refusal| closing("", format!("no listener is served: {refusal}"))));
+    // A refused Gateway keeps its Service, unless it asks for no address that such a Service gives.
+    let is_internal = items(&spec["addresses"]).next().is_some() && items(&spec["addresses"]).all(has_routability);
+    let infrastructure = (parent.is_none() && !is_internal).then_some(infrastructure);
+
+    let mut sets_from = allowed(&spec["allowedListeners"]["namespaces"], Allowed::None).unwrap_or(Allowed::None);
+    if let Some(reason) = schema::ALLOWED_LISTENERS.find_unknown("allowedListeners.", &spec["allowedListeners"]) {
+        remarks.push(closing("allowedListeners", format!("no ListenerSet is served: {reason}")));
+        sets_from = Allowed::None;
+    }
+    let closed_tls = schema::GATEWAY_TLS.find_unknown("tls.", &spec["tls"]);
+    remarks.extend(closed_tls.iter().map(|why| closing("tls", format!("listeners that end TLS serve nothing: {why}"))));
+    remarks.extend(unknown_fields(manifest, if parent.is_some() { &schema::LISTENER_SET } else { &schema::GATEWAY }));
+    remarks
+        .extend(without_effect(spec).into_iter().map(|field| FieldError::new(format!("{field} has no effect here"))));
+
     let frontend = &spec["tls"]["frontend"];
     let per_port = items(&frontend["perPort"])
         .filter_map(|one| Some((Some(u16::try_from(one["port"].as_u64()?).ok()?), &one["tls"])));
@@ -130,25 +171,60 @@ pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
         gateway: IngressGateway { since, listeners, parent, refused, infrastructure, health_path: None },
         class: spec["gatewayClassName"].as_str().unwrap_or_default().to_owned(),
         routes_from,
-        sets_from: allowed(&spec["allowedListeners"]["namespaces"], Allowed::None).unwrap_or(Allowed::None),
+        sets_from,
         frontend: frontend.collect(),
+        closed,
+        closed_tls,
+        remarks,
     }
 }
 
+/// Returns a remark about a field that keeps listeners from serving.
+fn closing(about: &str, reason: String) -> FieldError {
+    FieldError::about(about, reason).with_cause(ProblemCause::Closed)
+}
+
+/// Returns the warnings about unknown fields beside and in a manifest's `spec`, which has this `shape`.
+pub(super) fn unknown_fields(manifest: &Value, shape: &schema::Schema) -> Vec<FieldError> {
+    let unknown = [schema::MANIFEST.find_unknown("", manifest), shape.find_unknown("spec.", &manifest["spec"])];
+    let warning = |reason| FieldError::new(format!("{reason} and has no effect; check its spelling and place"));
+    unknown.into_iter().flatten().map(warning).collect()
+}
+
+/// Whether an entry of `addresses` asks for another reach than the default.
+fn has_routability(address: &Value) -> bool {
+    !address["routability"].is_null() && address["routability"] != ""
+}
+
 /// Returns the fields of a `spec` that change nothing here.
-pub(super) fn without_effect(spec: &Value) -> Vec<String> {
-    let fields = ["/defaultScope", "/tls/backend"].into_iter().filter(|field| spec.pointer(field).is_some());
+fn without_effect(spec: &Value) -> Vec<String> {
+    let fields =
+        ["/backendTLS", "/defaultScope", "/tls/backend"].into_iter().filter(|field| spec.pointer(field).is_some());
     let options = items(&spec["listeners"]).filter_map(|listener| listener["tls"]["options"].as_object()).flatten();
-    let options = options.filter(|(name, _)| *name != MIN_VERSION).map(|(name, _)| format!("tls.options: {name}"));
+    let options = options
+        .filter(|(name, _)| !name.starts_with(annotations::PREFIX))
+        .map(|(name, _)| format!("tls.options: {name}"));
     fields.map(|field| field[1..].replace('/', ".")).chain(options).collect()
 }
 
 fn read_infrastructure(gateway_namespace: &Label, spec: &Value) -> Result<Infrastructure, StatusReason> {
+    if items(&spec["addresses"]).any(has_routability) {
+        let message = "addresses.routability is not supported: for an address within the cluster, set \
+                       `type: ClusterIP` through infrastructure.parametersRef";
+        return Err(StatusReason::new(UNSUPPORTED_ADDRESS, message.to_owned()));
+    }
+    if let Some(message) = schema::ADDRESS.find_unknown("addresses.", &spec["addresses"]) {
+        return Err(StatusReason::new(UNSUPPORTED_ADDRESS, message));
+    }
+    if let Some(message) = schema::INFRASTRUCTURE.find_unknown("infrastructure.", &spec["infrastructure"]) {
+        return Err(StatusReason::new(INVALID_PARAMETERS, message));
+    }
+
     let address = |address: &Value| {
         let ip = address["value"].as_str().filter(|value| !value.is_empty()).map(str::parse).transpose().ok();
         let unsupported = || {
             StatusReason::new(
-                "UnsupportedAddress",
+                UNSUPPORTED_ADDRESS,
                 "addresses: only those of the type IPAddress are supported".to_owned(),
             )
         };
@@ -219,6 +295,25 @@ impl GatewayListenerSpec {
         }
     }
 
+    /// Returns the reason why the listener cannot restrict its clients as `written`.
+    fn reason_to_close(&self, written: &Value) -> Option<String> {
+        let filters = &written["filters"];
+        if items(filters).chain(items(&filters["requests"])).next().is_some() {
+            return Some("filters are not supported: move them to the rules of its routes".to_owned());
+        }
+        let is_valid = |(name, value): &(&String, &String)| match name.as_str() {
+            MIN_VERSION => ["1.2", "1.3"].contains(&value.as_str()),
+            _ => !name.starts_with(annotations::PREFIX),
+        };
+        if let Some((name, value)) = self.tls.options.iter().find(|option| !is_valid(option)) {
+            return Some(format!("tls.options: {name}: {value:?} is not supported: {MIN_VERSION} is 1.2 or 1.3"));
+        }
+        if let Err(error) = allowed(&self.allowed_routes.namespaces, Allowed::Same) {
+            return Some(format!("allowedRoutes.namespaces.selector: {error}"));
+        }
+        schema::LISTENER.find_unknown("", written)
+    }
+
     fn read(self, own: &Label) -> (IngressListener, Allowed) {
         let protocol = self.protocol();
         let AllowedRoutes { namespaces, kinds } = &self.allowed_routes;
@@ -227,9 +322,7 @@ impl GatewayListenerSpec {
             Some(&self.hostname).filter(|host| !host.is_empty()).map(|host| host.parse::<HostPattern>()).transpose();
         let from = allowed(namespaces, Allowed::Same);
         let version = self.tls.options.get(MIN_VERSION).map_or("1.2", String::as_str);
-        let wrong = (host.as_ref().err().map(|error| format!("hostname: {error}")))
-            .or(from.as_ref().err().map(|error| format!("allowedRoutes.namespaces.selector: {error}")))
-            .or((!["1.2", "1.3"].contains(&version)).then(|| format!("tls.options: {MIN_VERSION} is 1.2 or 1.3")));
+        let wrong = host.as_ref().err().map(|error| format!("hostname: {error}"));
         let kind = |asked: &Value| {
             let is_ours = asked["group"].as_str().is_none_or(|group| group == GROUP);
             known.iter().find(|kind| is_ours && asked["kind"] == kind.text()).copied()

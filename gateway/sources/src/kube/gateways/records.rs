@@ -12,9 +12,9 @@ use kube::core::SelectorExt;
 use serde::Serialize;
 
 use super::manifest::{Allowed, GatewayRecord};
-use super::{GATEWAY_NAMESPACE, INGRESS, INVALID_PARAMETERS, IngressKind, conflicts};
+use super::{GATEWAY_NAMESPACE, INGRESS, INVALID_PARAMETERS, IngressKind, close_listener, conflicts};
 use crate::kube::attachment::Gateways;
-use crate::object::{GrantRecord, ObjectKind};
+use crate::object::{FieldError, GrantRecord, ObjectKind};
 
 /// The labels of each namespace.
 pub(in crate::kube) type NamespaceLabels = BTreeMap<Label, BTreeMap<String, String>>;
@@ -37,8 +37,13 @@ pub enum IngressSharing {
 pub(in crate::kube) enum IngressRecord {
     /// A Gateway of any class, or a ListenerSet.
     Gateway(Box<GatewayRecord>),
-    /// An own GatewayClass, with its ConfigMap.
-    Class(Result<Option<NamespacedName>, StatusReason>),
+    /// An own GatewayClass.
+    Class {
+        /// Its ConfigMap.
+        parameters: Result<Option<NamespacedName>, StatusReason>,
+        /// The fields that are not followed.
+        remarks: Vec<FieldError>,
+    },
     Service {
         service: IngressService,
         /// Whether it is the shared one, and Gateways of the Gateway API use it.
@@ -88,7 +93,7 @@ impl Records {
     fn class_config_map(&self, name: &str) -> Option<&Result<Option<NamespacedName>, StatusReason>> {
         let key = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().ok()?, name: name.to_owned() };
         match self.all.get(&(IngressKind::GatewayClass, key)) {
-            Some(IngressRecord::Class(parameters)) => Some(parameters),
+            Some(IngressRecord::Class { parameters, .. }) => Some(parameters),
             // Gateways create this one themselves.
             _ => (name == INGRESS).then_some(&Ok(None)),
         }
@@ -119,6 +124,18 @@ impl Records {
         self.served().map(|(name, ..)| name)
     }
 
+    /// Returns the remarks about the fields of own objects, each with its object's kind and key.
+    pub(in crate::kube) fn remarks(&self) -> impl Iterator<Item = (IngressKind, &NamespacedName, &FieldError)> {
+        self.all.iter().flat_map(|((kind, name), record)| {
+            let remarks = match record {
+                IngressRecord::Gateway(record) if self.owner(name, record).is_some() => record.remarks.as_slice(),
+                IngressRecord::Class { remarks, .. } => remarks.as_slice(),
+                _ => &[],
+            };
+            remarks.iter().map(move |remark| (*kind, name, remark))
+        })
+    }
+
     /// Returns the Gateway API and Istio gateways, with listener conflicts resolved. Listeners that were served
     /// `before` have precedence.
     pub(in crate::kube) fn gateways(
@@ -134,11 +151,16 @@ impl Records {
             let mut gateway = record.gateway.clone();
             let is_set = gateway.parent.is_some();
             let kind = if is_set { "ListenerSet" } else { "Gateway" };
-            for (listener, from) in gateway.listeners.iter_mut().zip(&record.routes_from) {
+            for ((listener, from), closed) in gateway.listeners.iter_mut().zip(&record.routes_from).zip(&record.closed)
+            {
                 listener.namespaces = from.selected_namespaces(&name.namespace, namespaces);
                 listener.is_shared = sharing != IngressSharing::Separate;
                 enforce_grants(listener, (kind, &name.namespace), grants);
                 add_client_validation(listener, (owner_name, owner), grants);
+                let is_terminated = listener.protocol.as_ref().is_ok_and(|protocol| protocol.is_terminated());
+                if let Some(reason) = closed.as_ref().or(owner.closed_tls.as_ref().filter(|_| is_terminated)) {
+                    close_listener(listener, reason.clone());
+                }
             }
             let class = self.class_config_map(&owner.class).cloned().unwrap_or(Ok(None));
             if let Some(infrastructure) = &mut gateway.infrastructure {

@@ -12,7 +12,7 @@ use crate::kube::attachment::is_foreign;
 use crate::kube::definitions;
 use crate::object::service::EXTERNAL_NAME_ADVICE;
 use crate::object::{ExportMode, Object, ObjectKey, ObjectKind};
-use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems, printable};
+use crate::problem::{PROBLEMS_MAX, Problem, ProblemCause, ProblemSeverity, Problems, printable};
 
 impl KubeIndex {
     /// Returns the current problems. A cluster has many unexported Services, so a problem of a Service or EndpointSlice
@@ -72,12 +72,29 @@ impl KubeIndex {
         problems.suppressed += of_objects.len() - shown.len();
         let shown = shown.into_iter().map(|number: usize| of_objects[number]);
         problems.list.extend(shown.map(|(key, severity, reason, cause)| about(key, severity, reason, cause)));
+        self.add_gateway_problems(&mut problems, limit);
         for reason in self.metadata_warnings.values().flatten() {
             problems
                 .push(limit, Problem { severity: ProblemSeverity::Warning, ..Problem::of_source(&printable(reason)) });
         }
         problems.list.sort();
         problems
+    }
+
+    /// Adds the problems of Gateways, ListenerSets and GatewayClasses, with a fair share for each namespace.
+    fn add_gateway_problems(&self, problems: &mut Problems, limit: usize) {
+        let remarks: Vec<_> = self.ingress.remarks().collect();
+        let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
+        let shown = room.admit(remarks.iter().zip(0..).map(|((_, name, _), number)| (&name.namespace, number, 1)));
+        problems.suppressed += remarks.len() - shown.len();
+        for (kind, key, remark) in shown.into_iter().map(|number: usize| remarks[number]) {
+            let problem = Problem::of_source(&format!("{}: {}", kind.describe(key), remark.reason));
+            problems.list.push(Problem {
+                severity: remark.severity(),
+                cause: Some(ProblemCause::GatewayField),
+                ..problem
+            });
+        }
     }
 
     /// Whether an object belongs to an exported service.

@@ -2,6 +2,7 @@ mod fields;
 mod limits;
 mod narrowing;
 mod tenancy;
+mod unknown;
 
 use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol};
 use k8s_openapi::api::core::v1::Service;

@@ -165,9 +165,21 @@ pub(super) struct HashSpec {
     #[serde(default)]
     pub(super) use_source_ip: bool,
     /// The hashing algorithm. Ignored: each client maps to one instance regardless.
-    pub(super) ring_hash: Option<Value>,
-    pub(super) maglev: Option<Value>,
+    pub(super) ring_hash: Option<RingSpec>,
+    pub(super) maglev: Option<MaglevSpec>,
     pub(super) minimum_ring_size: Option<Value>,
+}
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct RingSpec {
+    minimum_ring_size: Option<Value>,
+}
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MaglevSpec {
+    table_size: Option<Value>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -195,4 +207,7 @@ pub(super) struct TlsSpec {
     pub(super) ca_certificates: Option<Value>,
     pub(super) credential_name: Option<Value>,
     pub(super) insecure_skip_verify: Option<Value>,
+    /// Unsupported and unknown fields, which close the connections.
+    #[serde(flatten)]
+    pub(super) others: BTreeMap<String, Value>,
 }

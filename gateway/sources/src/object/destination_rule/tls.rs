@@ -11,11 +11,19 @@ use super::manifest::TlsSpec;
 
 /// The values of `caCertificates` that mean the system's certificate authorities.
 const SYSTEM_ROOTS: [&str; 3] = ["system", "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+/// The fields that only the mode `MUTUAL` uses, which is closed anyway.
+const CLIENT_FILES: [&str; 2] = ["clientCertificate", "privateKey"];
 
 /// Reads the TLS settings; `None` means plaintext. Unsupported settings fail closed, so that traffic meant to be
 /// encrypted is never sent in plaintext.
 pub(super) fn read(spec: TlsSpec, warnings: &mut Vec<FieldError>) -> Option<Arc<ServerTls>> {
-    let TlsSpec { mode, sni, subject_alt_names, ca_certificates, credential_name, insecure_skip_verify } = spec;
+    let TlsSpec { mode, sni, subject_alt_names, ca_certificates, credential_name, insecure_skip_verify, others } = spec;
+    for field in others.keys() {
+        if !CLIENT_FILES.contains(&field.as_str()) {
+            return Some(closed(field, warnings));
+        }
+        warnings.push(FieldError::about(field, format!("tls.{field} has no effect here")));
+    }
     let mode = mode.unwrap_or_default();
     match mode.as_str() {
         "" | "ISTIO_MUTUAL" => return None,
@@ -40,10 +48,15 @@ pub(super) fn read(spec: TlsSpec, warnings: &mut Vec<FieldError>) -> Option<Arc<
     let Some((field, _)) = unsupported.into_iter().find(|(_, is_there)| *is_there) else {
         return Some(Arc::new(ServerTls { server_name: sni, names: subject_alt_names, roots: None }));
     };
+    Some(closed(field, warnings))
+}
+
+/// Reports `field`, and returns settings under which no request is sent.
+fn closed(field: &str, warnings: &mut Vec<FieldError>) -> Arc<ServerTls> {
     let reason = format!(
         "tls.{field} is not supported: instances without a sidecar and external hosts get no requests; use SIMPLE with names \
          of hosts, or a BackendTLSPolicy"
     );
     warnings.push(FieldError::about(field, reason));
-    Some(Arc::new(ServerTls::closed()))
+    Arc::new(ServerTls::closed())
 }

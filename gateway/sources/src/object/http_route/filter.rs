@@ -47,7 +47,7 @@ pub(super) fn apply(
             }
             RouteFilterSpec::Cors { cors: spec } => rule.cors = Some(Arc::new(cors::read(spec)?)),
             RouteFilterSpec::ExternalAuth { external_auth: spec } => {
-                rule.authorizer = Some(Arc::new(external_auth::read(spec, namespace)?));
+                rule.authorizer = Some(Arc::new(external_auth::read(spec, namespace, warnings)?));
             }
         }
     }

@@ -146,8 +146,7 @@ pub(super) struct HttpAuthSpec {
     pub(super) path: String,
     #[serde(default)]
     pub(super) allowed_headers: Vec<String>,
-    #[serde(default)]
-    pub(super) allowed_response_headers: Vec<String>,
+    pub(super) allowed_response_headers: Option<Vec<String>>,
 }
 
 #[derive(Deserialize, Serialize)]

@@ -1,4 +1,6 @@
+use isthmus_model::rules::http::authorizer::CheckProtocol;
 use isthmus_model::rules::http::{HeaderField, Parent, PathRewrite, Scheme};
+use isthmus_model::rules::pattern::Pattern;
 use serde_json::{Value, json};
 
 use super::super::{Object, ObjectKey, ObjectKind, check};
@@ -95,7 +97,6 @@ fn unsupported_or_invalid_field_rejects_the_route() {
             rule(json!({"matches": [{"queryParams": [{"type": "Prefix", "name": "a", "value": "1"}]}]})),
             "use Exact or RegularExpression",
         ),
-        (rule(json!({"filters": [{"type": "RequestMirror"}]})), "missing field `requestMirror`"),
         (rule(mirror(json!({"percent": 101}))), "101 of 100 is not a valid share"),
         (rule(mirror(json!({"fraction": {"numerator": 0, "denominator": 0}}))), "0 of 0 is not a valid share"),
         (rule(mirror(json!({"percent": 1, "fraction": {"numerator": 1}}))), "either percent or fraction"),
@@ -111,7 +112,6 @@ fn unsupported_or_invalid_field_rejects_the_route() {
             ),
             "twice",
         ),
-        (rule(json!({"filters": [{"type": "ExtensionRef", "extensionRef": {}}]})), "unknown variant `ExtensionRef`"),
         (
             rule(json!({"filters": [{"type": "RequestHeaderModifier", "requestHeaderModifier":
                 {"set": [{"name": "X-Forwarded-Client-Cert", "value": "a"}]}}]})),
@@ -336,5 +336,51 @@ fn tls_route_matches_by_server_name_and_tcp_route_allows_no_matches() {
     ] {
         let error = read(kind, spec.clone()).expect_err(expected);
         assert!(error.contains(expected), "{spec}: {error}");
+    }
+}
+
+/// An `ExternalAuth` filter with these settings for HTTP, which forwards 16 bytes of a body.
+fn external_auth(http: &Value) -> Value {
+    let backend = json!({"name": "checker", "port": 80});
+    let spec = json!({"protocol": "HTTP", "backendRef": backend, "http": http, "forwardBody": {"maxSize": 16}});
+    json!({"type": "ExternalAuth", "externalAuth": spec})
+}
+
+#[test]
+fn external_auth_refuses_long_bodies_and_copies_only_listed_headers() {
+    for (http, copied, is_reported) in [
+        (json!({}), Vec::new(), true),
+        (json!({"allowedResponseHeaders": []}), Vec::new(), false),
+        (json!({"allowedResponseHeaders": ["X-User"]}), vec![Pattern::Exact("x-user".to_owned())], false),
+    ] {
+        let spec = json!({"rules": [{"filters": [external_auth(&http)]}]});
+        assert_eq!(body_limit_notices(&json!({"kind": "HTTPRoute", "spec": spec})).count(), 1);
+        let (route, warnings) = read(spec);
+        let authorizer = route.expect("valid").rules[0].authorizer.clone().expect("an authorizer");
+        assert_eq!(authorizer.body.map(|body| (body.max_len, body.allow_partial)), Some((16, false)));
+        let CheckProtocol::Http(check) = &authorizer.protocol else { panic!("{authorizer:?}") };
+        assert_eq!(check.to_application, copied);
+        assert_eq!(warnings.len(), usize::from(is_reported), "{warnings:?}");
+    }
+}
+
+#[test]
+fn rule_with_a_filter_that_cannot_be_applied_responds_with_500() {
+    let copying = |name: &str| external_auth(&json!({"allowedResponseHeaders": [name]}));
+    let on_backend = json!({"name": "a", "port": 80, "filters": [copying("a")]});
+    for (rule, expected) in [
+        (json!({"filters": [{"type": "RequestMirror"}]}), "missing field `requestMirror`"),
+        (json!({"filters": [{"type": "ExtensionRef", "extensionRef": {}}]}), "unknown variant `ExtensionRef`"),
+        (json!({"filters": [copying("Content-Length")]}), "controls the connection"),
+        (json!({"filters": [copying("HTTP2-Settings")]}), "controls the connection"),
+        (json!({"filters": [copying(":authority")]}), "allowedResponseHeaders"),
+        (json!({"filters": [copying("a"), copying("b")]}), "twice"),
+        (json!({"backendRefs": [on_backend]}), "a backend can change headers only"),
+    ] {
+        let (route, warnings) = read(json!({"rules": [rule, {"backendRefs": [{"name": "a", "port": 80}]}]}));
+        let rules = route.expect(expected).rules;
+        assert!(matches!(&rules[0].action, RouteAction::Respond(response) if response.status == 500), "{rule}");
+        assert!(matches!(rules[1].action, RouteAction::Forward(_)), "{rule}");
+        assert!(matches!(&warnings[..], [only] if only.contains(expected)), "{rule}: {warnings:?}");
     }
 }

@@ -137,7 +137,7 @@ beside:
   rules[].filters[]: {backendRefs: null}
   cors: {type: CORS, cors: {allowOrigins: ['https://a.example']}}
   extensionRef: {type: ExtensionRef, extensionRef: {group: a, kind: a, name: a}}
-  externalAuth: {type: ExternalAuth, externalAuth: {protocol: HTTP, backendRef: *backend, http: {}}}
+  externalAuth: {type: ExternalAuth, externalAuth: {protocol: HTTP, backendRef: *backend, http: {allowedResponseHeaders: [c]}}}
   externalAuth.grpc: {protocol: GRPC, http: null}
   requestHeaderModifier: {type: RequestHeaderModifier, requestHeaderModifier: {}}
   responseHeaderModifier: {type: ResponseHeaderModifier, responseHeaderModifier: {}}
