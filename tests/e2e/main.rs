@@ -61,6 +61,7 @@ mod rotation;
 mod routes;
 mod routine;
 mod rows;
+mod rule_table;
 mod saved_catalog;
 mod sidecars;
 mod signer;
