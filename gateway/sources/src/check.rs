@@ -8,9 +8,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::document::{self, ParsedFile};
-use crate::object::http_route::body_limit_notices;
 use crate::object::{DEFAULT_NAMESPACE, ReadOptions};
-use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems};
+use crate::problem::{PROBLEMS_MAX, Problem, Problems};
 use crate::{scan, walk};
 
 /// The most references that a check collects. Larger trees must be checked one directory at a time.
@@ -90,27 +89,18 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
     let mut foreign: BTreeMap<String, usize> = BTreeMap::new();
     let mut read = |name: &str, path: &Path| match scan::read_file(path) {
         Ok((_, bytes)) => {
-            let mut notices = Problems::default();
             let mut see = |line: u32, manifest: &Value| {
                 let Some(object) = target(manifest) else { return };
                 if references.len() < REFERENCES_MAX {
                     references.extend(find_references(&format!("{name}:{line}"), &object, manifest));
                 }
-                for notice in body_limit_notices(manifest) {
-                    let problem = Problem::of_file(name, &format!("{object}: {notice}"));
-                    notices.push(
-                        PROBLEMS_MAX,
-                        Problem { line: Some(line), severity: ProblemSeverity::Warning, ..problem },
-                    );
-                }
                 present.insert(object);
             };
-            let mut reading = match tool_file(path) {
+            let reading = match tool_file(path) {
                 Some(kind) => ParsedFile { foreign: vec![kind.to_owned()], ..ParsedFile::default() },
                 None => document::read_with_visitor(name, &bytes, rules, Some(&mut see)),
             };
             reading.foreign.into_iter().for_each(|kind| *foreign.entry(kind).or_default() += 1);
-            reading.problems.extend(PROBLEMS_MAX, &notices);
             reading.problems
         }
         Err(reason) => ParsedFile::unreadable(name, &reason).problems,

@@ -206,7 +206,8 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
         ));
     }
     let host = known.host;
-    let port = args.port.first().map(|port| format!(":{}", port.1)).unwrap_or_default();
+    let port = args.port.first().map(|port| port.1).or(known.ports.first().map(|port| port.port));
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let result = json!({"service": service, "file": file, "changes": changes});
     tell_of(asker, &result, &format!("{service} is offered as {host}{port}"))
 }

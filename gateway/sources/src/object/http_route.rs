@@ -32,7 +32,6 @@ use super::{FieldError, ReadOptions, label};
 use crate::problem::ProblemCause;
 
 pub(crate) use closed::read_with_closed_rules;
-pub(crate) use external_auth::body_limit_notices;
 pub(crate) use manifest::Manifest;
 
 /// Validates the HTTPRoute `name`.

@@ -36,12 +36,15 @@ impl<S> Manifest<S> {
         self.metadata.get("annotations").unwrap_or(&Value::Null)
     }
 
-    /// Returns the creation time in seconds since the Unix epoch. Only the API server sets it; objects without one
-    /// count as the newest.
     pub(super) fn created(&self) -> i64 {
-        let created = self.metadata.get("creationTimestamp").and_then(|text| Time::deserialize(text).ok());
-        created.map_or(i64::MAX, |created| created.0.as_second())
+        creation_time(self.metadata.get("creationTimestamp"))
     }
+}
+
+/// Returns a `creationTimestamp` in seconds since the Unix epoch. Only the API server sets it; objects without one
+/// count as the newest.
+pub(super) fn creation_time(timestamp: Option<&Value>) -> i64 {
+    timestamp.and_then(|text| Time::deserialize(text).ok()).map_or(i64::MAX, |created| created.0.as_second())
 }
 
 /// Reads a manifest as `T`. Fields that `T` does not know are reported, as `kubectl --validate=strict` does: otherwise

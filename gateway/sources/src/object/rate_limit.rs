@@ -10,8 +10,11 @@ use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{CONDITIONS_MAX, LIMITS_MAX, Match, NameValueMatch, RateLimit, valid};
 use isthmus_model::rules::text::TextMatch;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
+use super::fallback::check_places;
+use super::kinds::is_typo;
+use super::manifest::creation_time;
 use super::route_targets::{RouteTargetRef, RouteTargets};
 use super::{FieldError, ReadOptions};
 
@@ -22,6 +25,10 @@ pub(crate) type Manifest = super::Manifest<Spec>;
 const UNUSED_FIELDS: &str = "admissionControl bandwidthLimit circuitBreaker compression compressor connection dns \
     faultInjection healthCheck http1 http2 http3 httpUpgrade loadBalancer mergeType proxyProtocol requestBuffer \
     responseOverride retry routingType targetSelectors tcpKeepalive telemetry timeout useClientProtocol";
+/// The fields of that schema's targets and rate limits at all levels, also the unsupported ones.
+const LIMIT_FIELDS: &str = "clientSelectors cost from fromMetadata global group headers invert key kind limit local \
+    metadata methods name namespace number path queryParams rateLimit request requests response rules sectionName \
+    shadowMode shared sourceCIDR targetRef targetRefs type unit value xRateLimitHeaders";
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -119,12 +126,17 @@ pub(crate) struct LimitRecord {
 }
 
 impl LimitRecord {
-    /// Returns the fallback for an invalid policy, or `None` if it has only fields without effect.
+    /// Returns the fallback for a policy that has rate limits and a field that Envoy Gateway's schema lacks.
+    ///
+    /// A policy that is only unsupported gets none: it is correct where it comes from, and must not take routes down.
     pub(crate) fn closed(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Option<Self> {
-        let is_harmless = |name: &String| is_unused(name) || ["targetRef", "targetRefs"].contains(&name.as_str());
-        let is_needed = !manifest["spec"].as_object()?.keys().all(is_harmless) || manifest.get("rateLimit").is_some();
-        let targets = RouteTargets::of_unreadable(manifest, namespace, options);
-        is_needed.then_some(Self { targets, limits: Vec::new(), is_broken: true })
+        let mut fields = [manifest, &manifest["spec"]].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+        let has_limits = fields.any(|field| is_typo(field, "rateLimit"));
+        let is_unknown = check_places(manifest).is_err() || has_unknown_field(&manifest["spec"]);
+        // Only the oldest policy for a target applies, so a newer one closes nothing.
+        let created = creation_time(manifest["metadata"].get("creationTimestamp"));
+        let targets = RouteTargets { created, ..RouteTargets::of_unreadable(manifest, namespace, options) };
+        (has_limits && is_unknown).then_some(Self { targets, limits: Vec::new(), is_broken: true })
     }
 
     /// Returns the limits, with names specific to `route`.
@@ -136,6 +148,17 @@ impl LimitRecord {
 
 fn is_unused(field: &str) -> bool {
     UNUSED_FIELDS.split(' ').any(|known| known == field)
+}
+
+fn has_unknown_field(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_unknown_field),
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(name, _)| !is_unused(name))
+            .any(|(name, inner)| !LIMIT_FIELDS.split(' ').any(|known| known == name) || has_unknown_field(inner)),
+        _ => false,
+    }
 }
 
 /// Reads a BackendTrafficPolicy.
@@ -301,6 +324,23 @@ mod tests {
         let rule = json!({"limit": {"requests": 10, "unit": "Second"}});
         let record = read(&json!({"type": "Global", "global": {"rules": [rule]}}), "HTTPRoute").expect("valid");
         assert!(record.limits[0].federated && record.limits[0].name == "shop/limit#g0");
+    }
+
+    #[test]
+    fn only_an_unknown_field_beside_rate_limits_closes_routes() {
+        let limit = json!({"requests": 1, "unit": "Second"});
+        for (mut spec, is_closed) in [
+            (json!({"rateLimit": local(&json!({"limit": limit, "burst": 1}))}), true),
+            (json!({"ratelimit": local(&json!({"limit": limit}))}), true),
+            (json!({"rateLimit": local(&json!({"limit": limit, "shadowMode": true})), "retry": {"new": 1}}), false),
+            (json!({"rateLimit": local(&json!({"limit": {"requests": 1, "unit": "Month"}}))}), false),
+            (json!({"newTuning": {}}), false),
+        ] {
+            spec["targetRef"] = json!({"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "name": "reviews"});
+            let namespace = "shop".parse().expect("valid");
+            let closed = LimitRecord::closed(&json!({"spec": spec}), &namespace, &ReadOptions::default());
+            assert_eq!(closed.is_some(), is_closed, "{spec}");
+        }
     }
 
     #[test]

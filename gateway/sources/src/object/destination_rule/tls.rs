@@ -18,7 +18,8 @@ const CLIENT_FILES: [&str; 2] = ["clientCertificate", "privateKey"];
 /// encrypted is never sent in plaintext.
 pub(super) fn read(spec: TlsSpec, warnings: &mut Vec<FieldError>) -> Option<Arc<ServerTls>> {
     let TlsSpec { mode, sni, subject_alt_names, ca_certificates, credential_name, insecure_skip_verify, others } = spec;
-    for field in others.keys() {
+    // Templates write unused fields as empty values.
+    for (field, _) in others.iter().filter(|(_, value)| !value.is_null() && **value != "") {
         if !CLIENT_FILES.contains(&field.as_str()) {
             return Some(closed(field, warnings));
         }

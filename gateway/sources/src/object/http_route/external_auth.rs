@@ -8,7 +8,6 @@ use isthmus_model::rules::http::authorizer::{
 };
 use isthmus_model::rules::http::valid;
 use isthmus_model::rules::pattern::Pattern;
-use serde_json::Value;
 
 use super::super::FieldError;
 use super::manifest::{AuthSpec, HttpAuthSpec};
@@ -78,17 +77,4 @@ fn check(spec: HttpAuthSpec, warnings: &mut Vec<FieldError>) -> Result<HttpCheck
     let to_application = headers("externalAuth.http.allowedResponseHeaders", copied)?;
     let from_request = headers("externalAuth.http.allowedHeaders", allowed_headers)?;
     Ok(HttpCheck { path_prefix: path, from_request, to_application, ..HttpCheck::default() })
-}
-
-/// Returns a notice for each rule of a route's manifest that refuses long bodies. Before 1.7.1, the Gateway API let
-/// them pass. Such a rule is correct, so only a check of files names it, and no gateway.
-pub(crate) fn body_limit_notices(manifest: &Value) -> impl Iterator<Item = String> {
-    let rules = manifest["spec"]["rules"].as_array().filter(|_| manifest["kind"] == "HTTPRoute");
-    rules.into_iter().flatten().enumerate().filter_map(|(index, rule)| {
-        let mut filters = rule["filters"].as_array()?.iter();
-        let size = filters.find_map(|filter| filter["externalAuth"]["forwardBody"]["maxSize"].as_u64())?;
-        (size > 0).then(|| {
-            format!("spec.rules[{index}]: a body above externalAuth.forwardBody.maxSize, {size} bytes, gets 413")
-        })
-    })
 }

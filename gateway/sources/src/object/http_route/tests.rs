@@ -354,7 +354,6 @@ fn external_auth_refuses_long_bodies_and_copies_only_listed_headers() {
         (json!({"allowedResponseHeaders": ["X-User"]}), vec![Pattern::Exact("x-user".to_owned())], false),
     ] {
         let spec = json!({"rules": [{"filters": [external_auth(&http)]}]});
-        assert_eq!(body_limit_notices(&json!({"kind": "HTTPRoute", "spec": spec})).count(), 1);
         let (route, warnings) = read(spec);
         let authorizer = route.expect("valid").rules[0].authorizer.clone().expect("an authorizer");
         assert_eq!(authorizer.body.map(|body| (body.max_len, body.allow_partial)), Some((16, false)));
