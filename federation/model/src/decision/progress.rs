@@ -16,9 +16,9 @@ use std::time::Duration;
 const SUSPECT_AFTER_CALLS: u32 = 3;
 /// The least time from a suspicion to the verdict. It outlasts a long garbage collection, or a dependency's failover.
 const HANG_AFTER: Duration = Duration::from_secs(8);
-/// The same on a partial report. The calls of other proxies may have filled the queue in which the witnesses wait.
+/// That time on a partial report. The calls of other proxies may have filled the queue in which the witnesses wait.
 const HANG_AFTER_PARTIAL_REPORT: Duration = Duration::from_secs(15);
-/// The same for writes without a history. Servers usually end a long poll within a minute.
+/// That time for writes without a history. Servers usually end a long poll within a minute.
 const HANG_AFTER_WITHOUT_HISTORY: Duration = Duration::from_secs(70);
 /// The verdict also waits for this multiple of the latest late completions' latency. In a queue, the next witness needs
 /// twice as long as the last one.
@@ -30,8 +30,7 @@ const INCIDENT_GAP: Duration = Duration::from_secs(60);
 /// The first and the longest pause between two reads that probe a standby. It doubles, so that few long polls go there.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// A kind of write scores 1 for a success, and loses this much if it was abandoned while the instance worked. Its score
-/// thus rises only if more than two thirds of its calls are answered.
+/// A kind of write scores 1 for a success, and loses this much for each run of abandoned calls that a success ends.
 const ABANDONED_PENALTY: i8 = 2;
 /// The score from which a kind is usually answered. The first answer or two to a long poll may bring old events.
 const USUAL_SCORE_MIN: i8 = 3;
@@ -143,6 +142,9 @@ pub struct ProgressRecord {
     lateness: Duration,
     /// The score of each kind of write. A negative one marks long polls.
     scores: [i8; KINDS as usize],
+    /// One bit for each kind that has had the highest score. An instance may be slow before it deadlocks, and that must
+    /// not turn its writes into long polls.
+    proven_kinds: u64,
     reads: Option<AbandonedRun>,
     writes: Option<AbandonedRun>,
 }
@@ -154,6 +156,7 @@ impl Default for ProgressRecord {
             last_write_at: None,
             lateness: Duration::ZERO,
             scores: [0; KINDS as usize],
+            proven_kinds: 0,
             reads: None,
             writes: None,
         }
@@ -171,6 +174,9 @@ impl ProgressRecord {
             }
             let score = &mut self.scores[call.index()];
             *score = (*score + 1).min(SCORE_MAX);
+            if *score == SCORE_MAX {
+                self.proven_kinds |= call.bit();
+            }
         }
         self.record_completion(call, now);
     }
@@ -292,7 +298,7 @@ impl ProgressRecord {
         let report = report.merge(self.report(false, now));
         let hang_after = if report.is_partial { HANG_AFTER_PARTIAL_REPORT } else { HANG_AFTER };
         let hang_after = hang_after.max(report.lateness.saturating_mul(LATENESS_RATIO)).max(standby_delay);
-        let not_long_polls = self.kinds_from_score(0);
+        let not_long_polls = self.kinds_from_score(0) | self.proven_kinds;
 
         for is_write in [false, true] {
             let slot = if is_write { &mut self.writes } else { &mut self.reads };

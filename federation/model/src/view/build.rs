@@ -33,6 +33,7 @@ use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{
     Capacity, ConcurrencyLimit, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, ReportedServer, ServiceOptions,
+    TrafficClaim,
 };
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
@@ -278,7 +279,8 @@ impl ViewSources {
         let mut options = ServiceOptions::resolve(local, oldest_export, all_exports);
         options.has_brownout_failover &= self.has_brownout_failover;
         options.may_have_standby = self.registry.exports().get(name).is_some_and(|exports| {
-            exports.len() > 1 && exports.values().any(|offer| offer.export.traffic_claim().is_some())
+            let mut ranks = exports.values().map(|offer| TrafficClaim::rank(offer.export.traffic_claim()));
+            exports.len() > 1 && ranks.any(|rank| rank != TrafficClaim::rank(None))
         });
         if !self.has_overload_protection && options.local.concurrency_limit.is_adaptive() {
             options.local.concurrency_limit = ConcurrencyLimit::Off;

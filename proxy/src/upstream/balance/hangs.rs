@@ -29,19 +29,9 @@ const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 const PROBE_TARGET_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// The last segments of the paths that are taken for health checks, whoever sends them.
-const HEALTH_CHECK_NAMES: [&str; 11] = [
-    "health",
-    "healthz",
-    "healthcheck",
-    "live",
-    "livez",
-    "liveness",
-    "ready",
-    "readyz",
-    "readiness",
-    "ping",
-    "metrics",
-];
+const HEALTH_CHECK_NAMES: [&str; 4] = ["health", "healthz", "healthcheck", "ping"];
+/// Further such segments, only for reads: a POST to `/v1/metrics` is work.
+const HEALTH_READ_NAMES: [&str; 7] = ["live", "livez", "liveness", "ready", "readyz", "readiness", "metrics"];
 /// The beginning of the paths of gRPC's health protocol.
 const GRPC_HEALTH_PREFIX: &str = "/grpc.health.";
 
@@ -53,8 +43,10 @@ pub(crate) const CONNECTION_PROFILE: CallProfile = CallProfile { kind: 0, is_wri
 pub(crate) fn request_profile(method: &Method, uri: &Uri, is_write: bool) -> Option<CallProfile> {
     let path = uri.path().trim_end_matches('/');
     let name = path.rsplit('/').next().unwrap_or_default();
-    let is_health_check =
-        path.starts_with(GRPC_HEALTH_PREFIX) || HEALTH_CHECK_NAMES.iter().any(|known| name.eq_ignore_ascii_case(known));
+    let is_among = |names: &[&str]| names.iter().any(|known| name.eq_ignore_ascii_case(known));
+    let is_health_check = path.starts_with(GRPC_HEALTH_PREFIX)
+        || is_among(&HEALTH_CHECK_NAMES)
+        || (method.is_safe() && is_among(&HEALTH_READ_NAMES));
     (!is_health_check).then(|| CallProfile { kind: CallKind::from_call(0, Some((method, uri))).number(), is_write })
 }
 
@@ -179,7 +171,8 @@ mod tests {
         let has_profile = |path: &str| request_profile(&Method::POST, &path.parse().expect("valid"), true).is_some();
         let checks = ["/healthz", "/actuator/health/?full", "/shop.Orders/Ping", "/grpc.health.v1.Health/Check"];
         assert!(!checks.into_iter().any(has_profile));
-        assert!(["/", "/orders", "/health/records"].into_iter().all(has_profile));
+        assert!(["/", "/orders", "/health/records", "/v1/metrics"].into_iter().all(has_profile));
+        assert_eq!(request_profile(&Method::GET, &Uri::from_static("/metrics"), false), None);
     }
 
     #[test]

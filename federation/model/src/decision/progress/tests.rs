@@ -51,6 +51,18 @@ fn witnesses_are_few_and_never_the_first_abandoned_requests() {
 }
 
 #[test]
+fn deadlock_after_a_slow_phase_is_a_hang() {
+    let mut records = Records::after_successes(ORDER);
+    for _ in 0..40 {
+        records.now += SECOND;
+        records.caller.record_abandoned(ORDER, SECOND, records.now);
+        records.sidecar.record_abandoned(ORDER, SECOND, records.now);
+        records.succeed(ORDER);
+    }
+    assert_eq!(records.deadlock(ORDER), Some(73));
+}
+
+#[test]
 fn writes_that_were_usually_answered_hang_after_the_longest_applicable_time() {
     let working = || Records::after_successes(ORDER);
     assert_eq!(working().deadlock(ORDER), Some(11));
