@@ -83,7 +83,8 @@ fn connection_ends_when_a_refusing_application_is_back() {
     expect_end(&(30.0..42.0), async |world| {
         let pid = world.running().pids[&(Program::Application, MACHINES[3])];
         world.network.kill(pid);
-        sleep(Duration::from_secs(10)).await;
+        // That outlasts the caller's record of refusals, and the time after a return.
+        sleep(Duration::from_secs(100)).await;
         world.launch(Program::Application, MACHINES[3]);
     });
 }

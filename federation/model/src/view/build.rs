@@ -327,7 +327,8 @@ impl ViewSources {
         for &(cluster, offer) in hidden {
             ranked = ranked.with_export(cluster, offer.clone());
         }
-        let steering = Steering::for_service(&self.registry, name, &ranked, &self.site.cluster)?;
+        let mut steering = Steering::for_service(&self.registry, name, &ranked, &self.site.cluster)?;
+        self.apply_removed_claim(name, &mut steering);
         let siblings = || self.registry.members().filter(|(_, node)| node.cluster == self.site.cluster).count();
         Some(Arc::new(Steering { gateway_count: if fails_over { siblings() } else { 0 }, ..steering }))
     }

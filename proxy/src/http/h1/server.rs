@@ -176,6 +176,10 @@ impl UnansweredRequest {
         {
             return Poll::Ready(None);
         }
+        // The first attempt may fail within this poll.
+        if let Some(until) = departure.detached_until() {
+            self.interims.detach(until);
+        }
         let answer = self.answering.as_mut().poll(cx);
         let mut channel = channel.lock();
         // While the client is not reading, drop interim responses other than `100 Continue`.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::http::detached;
-use crate::net::socket::{BoxedStream, ByteStream};
+use crate::net::socket::{BoxedStream, ByteStream, has_ended};
 
 /// The orderly close of a client's connection.
 #[derive(Default)]
@@ -27,6 +27,11 @@ pub(super) struct ClientClose {
 impl ClientClose {
     /// Wraps the client's stream.
     pub(super) fn watch(self: &Arc<Self>, stream: BoxedStream) -> BoxedStream {
+        // The first write to a client that has closed draws a reset, after which the kernel has no times.
+        let socket = stream.socket().filter(|socket| has_ended(socket));
+        if socket.is_some() && detached::deadline(socket, Instant::now()).is_none() {
+            self.at.get_or_init(|| None);
+        }
         Box::new(WatchedStream { stream, close: self.clone(), has_failed: false })
     }
 

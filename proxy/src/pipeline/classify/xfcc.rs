@@ -47,7 +47,7 @@ impl XfccScan {
 
     /// Scans the client's next bytes. Returns whether they would let the application read the header.
     pub(super) fn finds_header(&mut self, mut bytes: &[u8]) -> bool {
-        while let Some((byte, rest)) = bytes.split_first() {
+        while let Some((byte, rest)) = self.skip_harmless(bytes).split_first() {
             match self {
                 Self::Text(text) => match text.scan_byte(*byte) {
                     TextStep::Continue => {}
@@ -65,6 +65,19 @@ impl XfccScan {
             bytes = rest;
         }
         false
+    }
+
+    /// Skips most of a line that does not begin with the name, as in a body. [`TextScan::recent`] needs its end.
+    fn skip_harmless<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        match self {
+            Self::Text(TextScan { first_line: None, matched: None, frames: None, opening, .. })
+                if opening.len() == PREFACE.len() =>
+            {
+                let line_len = bytes.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(bytes.len());
+                &bytes[line_len.saturating_sub(size_of::<u64>())..]
+            }
+            _ => bytes,
+        }
     }
 
     /// Takes the server's first bytes. Returns whether the scan has to go on.
@@ -148,7 +161,8 @@ impl TextScan {
         let is_end = self.matched == Some(NAME.len()) && !byte.is_ascii_alphanumeric() && folded(byte) != b'-';
         self.matched = match self.matched {
             _ if matches!(byte, b'\r' | b'\n') => Some(0),
-            Some(0) if !is_token(byte) => Some(0),
+            // A line of JSON may begin with the name in quotes.
+            Some(0) if !is_token(byte) && byte != b'"' => Some(0),
             Some(matched) if NAME.get(matched) == Some(&folded(byte)) => Some(matched + 1),
             _ => None,
         };

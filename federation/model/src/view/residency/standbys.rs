@@ -76,6 +76,17 @@ impl ViewSources {
         departed.or(self.shut_out)
     }
 
+    /// Lets a cluster that is shut out go on alone, if its operator has removed the export's priority or share. The
+    /// registry cannot learn of that change.
+    pub(in crate::view) fn apply_removed_claim(&self, name: &ServiceName, steering: &mut Steering) {
+        let Some(own) = steering.own.as_mut().filter(|own| own.claim.is_some()) else { return };
+        let is_removed = || self.catalog.export_of(name).is_some_and(|export| export.traffic_claim().is_none());
+        if self.why_shut_out().is_some() && is_removed() {
+            own.claim = None;
+            steering.prefers_local = true;
+        }
+    }
+
     /// Returns the exports that the local cluster may not call, and that outrank one of the `callable` ones.
     pub(in crate::view) fn hidden_active_exports(
         &self,

@@ -51,6 +51,8 @@ fn header_is_found_in_every_spelling_and_other_headers_are_not() {
         ("A: b\rX-Forwarded-Client-Cert\r\n : x", true),
         ("X-Forwarded-Client-Cert-Chain: x", false),
         ("Not-X-Forwarded-Client-Cert: x", false),
+        ("\r\n{\n  \"x-forwarded-client-cert\": 1\n}", false),
+        ("Accept: a line that is long enough to be skipped\nX-Forwarded-Client-Cert: x", true),
         ("Vary: X-Forwarded-Client-Cert", false),
     ] {
         assert_eq!(is_found(&[b"GET\t/ HTTP/1.1\r\n", field.as_bytes(), b"\r\n\r\n"]), expected, "{field:?}");

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::header::HOST;
-use http::{HeaderValue, Request};
+use http::{HeaderValue, Request, StatusCode};
 use isthmus_model::decision::failback::open_calls::{
     ACTIVE_SITE_STABLE_AFTER, FAILBACK_DEADLINE, is_uncallable_site_back,
 };
@@ -147,11 +147,16 @@ impl OutboundCall {
         let refusing = sites.iter().copied().find(|site| traffic.is_cluster_refusing(self.port, *site));
         if let Some(site) = refusing.filter(|_| traffic.is_cluster_open(&service, self.port, cluster)) {
             let deadline = Instant::now() + PROBE_TIMEOUT;
-            if Box::pin(self.accepts_connections(&service, site, deadline)).await {
+            let status = Box::pin(self.dry_run(&service, site, deadline)).await;
+            if status.is_success() {
                 traffic.end_outage(&service, self.port, site);
-            } else {
-                sleep_until(deadline).await;
+                return false;
             }
+            // A policy may deny the dry run, which says nothing about the application.
+            if status.is_server_error() {
+                traffic.prolong_outages(&service, self.port);
+            }
+            sleep_until(deadline).await;
             return false;
         }
         if traffic.is_cluster_open(&service, self.port, cluster) {
@@ -175,10 +180,10 @@ impl OutboundCall {
         !destination.has_session() || self.plane.sessions().is_alive(callee, required, &StallSignal::default()).await
     }
 
-    /// Whether a dry run reaches an application in `site`. That sends it no request.
-    async fn accepts_connections(&self, service: &Service, site: Option<&ClusterName>, deadline: Instant) -> bool {
+    /// Returns the status of a dry run to an application in `site`. That sends it no request.
+    async fn dry_run(&self, service: &Service, site: Option<&ClusterName>, deadline: Instant) -> StatusCode {
         let own = self.plane.view().site.cluster.clone();
-        let Some(port) = service.port_for_caller(self.port) else { return false };
+        let Some(port) = service.port_for_caller(self.port) else { return StatusCode::NOT_FOUND };
         let destination = ServiceDestination {
             service: Arc::new(service.only_in_cluster(site.unwrap_or(&own), &own)),
             port,
@@ -195,6 +200,6 @@ impl OutboundCall {
         let body = Replay::Whole(Bytes::new(), None);
         let request = OwnRequest { head, body, is_http2: false, client: None, ingress: None, deadline };
         let response = request.send_to(&self.plane, &destination, &mut RequestPeer::default()).await;
-        response.is_ok_and(|response| response.status().is_success())
+        response.map_or_else(|error| error.status, |response| response.status())
     }
 }

@@ -22,6 +22,7 @@ fn without_rules() -> World {
 
 fn with_local_standby(world: &mut World) {
     world.runs(API, true, &[endpoint(10)]);
+    world.catalog.services[&service(API)].settings = claiming(Priority(3)).settings;
     world.export("us-east", API, claiming(Priority(3)));
 }
 
@@ -111,4 +112,7 @@ fn cluster_that_is_shut_out_keeps_its_standbys_closed_whatever_it_has_heard() {
 
     let view = builder.build_if_changed(world.sources()).expect("a change");
     assert!(is_own_open(&view), "after the fence is lifted");
+
+    world.catalog.services[&service(API)].settings = None;
+    assert!(is_own_open(&ViewSources { shut_out, ..world.sources() }.build(1)), "without its own priority");
 }

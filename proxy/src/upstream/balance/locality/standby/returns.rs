@@ -1,10 +1,11 @@
-//! The gate as an open call at a standby sees it. Such a call is no attempt, so it prolongs no outage.
+//! The gate as an open call at a standby sees it. Such a call is no attempt: only its dry runs prolong an outage.
 
 use std::sync::Arc;
 
 use isthmus_model::decision::plan::standby::SkipReason;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Service;
+use tokio::time::Instant;
 
 use super::{ClusterOutage, PortBalancer, StandbyGate};
 
@@ -32,6 +33,11 @@ impl PortBalancer {
         let Some(state) = self.gates.lock().get(&port).cloned() else { return false };
         let reason = state.lock().outages.get(&cluster.cloned()).and_then(ClusterOutage::skip_reason);
         reason == Some(SkipReason::Refusing)
+    }
+
+    /// Keeps the refusals at `port` from expiring, because a dry run has failed too.
+    pub(crate) fn prolong_outages(self: &Arc<Self>, service: &Service, port: u16) {
+        self.gate_without_call(service, port).state.lock().last_call_at = Instant::now();
     }
 
     /// Records that an application in `cluster` has accepted a connection.
