@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".isthmus.control.v1.Update.external_hosts")
         .boxed(".isthmus.control.v1.Update.forwarders")
         .boxed(".isthmus.control.v1.Update.guarded")
+        .boxed(".isthmus.control.v1.Update.plugins")
         .boxed(".isthmus.control.v1.Update.unimported");
     control.compile_fds(protox::compile(["proto/control.proto"], ["proto"])?)?;
     // `ext_proc.proto` imports `ext_authz.proto`.

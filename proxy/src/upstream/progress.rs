@@ -138,6 +138,9 @@ impl ProgressState {
 /// The wait for the response to a request that was sent. It yields `None` if the exchange fails.
 type AwaitedResponse = BoxFuture<'static, Option<Response<Body>>>;
 
+/// An exchange with the application, which yields its result and the connection `T`.
+type ApplicationExchange<E, T> = BoxFuture<'static, (Result<Response<Body>, E>, T)>;
+
 /// A request to a watched instance.
 pub(crate) struct WatchedRequest {
     instance: Arc<InstanceProgress>,
@@ -152,11 +155,11 @@ impl WatchedRequest {
         Self { instance, call, sent_at: Instant::now(), orphan: Mutex::default() }
     }
 
-    /// Awaits an `exchange` with the application, which yields its result and the connection `T`. If this future is
-    /// dropped, the exchange stays open until this request is dropped too, or becomes a witness.
+    /// Awaits `exchange`. If this future is dropped, the exchange stays open until this request is dropped too, or
+    /// becomes a witness.
     pub(super) async fn await_response<E: 'static, T: Send + 'static>(
         &self,
-        exchange: BoxFuture<'static, (Result<Response<Body>, E>, T)>,
+        exchange: ApplicationExchange<E, T>,
     ) -> (Result<Response<Body>, E>, T) {
         let mut guard = ExchangeGuard { request: self, exchange: Some(exchange) };
         let ended = guard.exchange.as_mut().expect("it was just set").await;
@@ -196,7 +199,7 @@ impl WatchedRequest {
 /// Leaves an unfinished exchange to its request when dropped.
 struct ExchangeGuard<'a, E: 'static, T: Send + 'static> {
     request: &'a WatchedRequest,
-    exchange: Option<BoxFuture<'static, (Result<Response<Body>, E>, T)>>,
+    exchange: Option<ApplicationExchange<E, T>>,
 }
 
 impl<E: 'static, T: Send + 'static> Drop for ExchangeGuard<'_, E, T> {

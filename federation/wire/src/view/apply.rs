@@ -87,7 +87,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         guarded: decode_or_keep(update.guarded.as_deref(), direct::decode, &view.guarded)?,
         outside: decode_or_keep(update.external_hosts.as_deref(), external::decode, &view.outside)?,
         egress: decode_or_keep(update.external_hosts.as_deref(), external::decode_egress, &view.egress)?,
-        plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
+        plugins: decode_or_keep(update.plugins.as_deref(), plugins::decode, &view.plugins)?,
         forwarders: decode_or_keep(update.forwarders.as_deref(), authorization::decode_forwarders, &view.forwarders)?,
         agreement: decode_or_keep(update.agreement.as_deref(), decode::replica_freshness, &view.agreement)?,
         ..View::empty(Site::clone(&view.site), coverage)

@@ -275,7 +275,7 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         authentications: (from.authentications != *authentications).then(|| authentication::encode(authentications)),
         guarded: (from.guarded != *guarded).then(|| Box::new(direct::encode(guarded))),
         external_hosts: (from.outside != *outside || from.egress != *egress).then(|| Box::new(external::encode(to))),
-        plugins: (from.plugins != *plugins).then(|| plugins::encode(plugins)),
+        plugins: (from.plugins != *plugins).then(|| Box::new(plugins::encode(plugins))),
         unimported: (from.unimported != *unimported)
             .then(|| Box::new(control::Unimported { services: unimported.keys().map(ToString::to_string).collect() })),
         forwarders: (from.forwarders != *forwarders).then(|| Box::new(authorization::encode_forwarders(forwarders))),
