@@ -301,7 +301,8 @@ impl ViewSources {
     fn callable_exports(&self, name: &ServiceName) -> Option<ExportsByCluster> {
         let offers = self.registry.service_exports_visible_to(&self.site.cluster, name);
         let own = &self.site.cluster;
-        match self.catalog.withheld_export(own, &self.registry, name) {
+        let withheld = self.catalog.withheld_export(own, &self.registry, name);
+        match withheld.or_else(|| self.unregistered_standby(name, offers.as_ref()?)) {
             Some(withheld) => Some(offers.unwrap_or_default().with_export(own, Arc::new(withheld))),
             None => offers,
         }

@@ -76,6 +76,29 @@ impl ViewSources {
         departed.or(self.shut_out)
     }
 
+    /// Returns the local export of a standby that is not yet among the `offers` of the registry, as in a new cluster or
+    /// after a fence. Without its priority, the local instances would take the calls as the nearest ones.
+    pub(in crate::view) fn unregistered_standby(
+        &self,
+        name: &ServiceName,
+        offers: &ExportsByCluster,
+    ) -> Option<RegisteredExport> {
+        let own = &self.site.cluster;
+        let claim = self.catalog.services.get(name)?.settings.as_ref()?.claim?;
+        let rank = |offer: &Arc<RegisteredExport>| TrafficClaim::rank(offer.export.traffic_claim());
+        let is_standby = offers.values().any(|offer| rank(offer) < TrafficClaim::rank(Some(claim)));
+        let is_ruled_out = self.registry.exporters_of(name).is_some_and(|exporters| !exporters.contains(own));
+        if !is_standby || is_ruled_out || offers.get(own).is_some() {
+            return None;
+        }
+
+        let newest = offers.values().map(|offer| offer.since).max()?;
+        Some(RegisteredExport {
+            export: self.catalog.export_of(name)?,
+            since: newest.saturating_add(Duration::from_millis(1)),
+        })
+    }
+
     /// Lets a cluster that is shut out go on alone, if its operator has removed the export's priority or share. The
     /// registry cannot learn of that change.
     pub(in crate::view) fn apply_removed_claim(&self, name: &ServiceName, steering: &mut Steering) {

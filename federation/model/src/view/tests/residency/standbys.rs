@@ -27,6 +27,19 @@ fn with_local_standby(world: &mut World) {
 }
 
 #[test]
+fn local_standby_has_its_priority_before_the_registry_has_its_export() {
+    for (own, other, expected) in [(2, 1, Some(Priority(2))), (1, 2, None)] {
+        let mut world = without_rules();
+        world.export("far", API, claiming(Priority(other)));
+        world.runs(API, true, &[endpoint(10)]);
+        world.catalog.services[&service(API)].settings = claiming(Priority(own)).settings;
+
+        let api = service_of(&world.sources().build(1), API);
+        assert_eq!(api.steering().and_then(|steering| steering.for_cluster(None).claim), expected);
+    }
+}
+
+#[test]
 fn export_to_closes_only_the_clusters_behind_the_site_that_leaves_the_caller_out() {
     let mut world = without_rules();
     for (far, near, expected) in [
