@@ -10,6 +10,7 @@
 mod actor;
 mod address;
 mod backup;
+pub(crate) mod backups;
 mod ca;
 mod ca_requests;
 mod dashboard;

@@ -9,6 +9,7 @@ mod infrastructure;
 mod inputs;
 mod path_discovery;
 mod peer_tasks;
+mod signals;
 mod stop;
 
 use std::ops::ControlFlow;
@@ -47,24 +48,28 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::admin::backups;
 use crate::admin::{AdminServer, DiagnosisService, invite_sibling, reader_router};
-use crate::catch_up::{CatchUp, Knowledge};
-use crate::control::{self, ControlListener, ControlService};
-use crate::east_west::{EastWestListener, EastWestTargets};
+use crate::discovery::catch_up::{CatchUp, Knowledge};
+use crate::discovery::plugins;
 use crate::kube::{InPod, LeaderInputs};
-use crate::links::DialBackReceiver;
-use crate::live::Live;
-use crate::paths::{GatewayConnector, Outbound, PathTable, Relay, RelayService};
-use crate::peers::{
+use crate::listeners::control::{self, ControlListener, ControlService};
+use crate::listeners::east_west::{EastWestListener, EastWestTargets};
+use crate::listeners::ingress;
+use crate::listeners::vips::VipListeners;
+use crate::observe::events;
+use crate::observe::own_telemetry;
+use crate::observe::state::AdminState;
+use crate::observe::telemetry::{Exposition, TelemetryListeners};
+use crate::peering::exchange::{
     HealthReporter, HealthService, LinkService, OtherGateways, SiblingService, TrafficService, publish_demand,
 };
-use crate::quotas::Quotas;
-use crate::rotation::OwnRotation;
+use crate::peering::links::DialBackReceiver;
+use crate::peering::paths::{GatewayConnector, Outbound, PathTable, Relay, RelayService};
+use crate::sidecars::live::Live;
+use crate::sidecars::quotas::Quotas;
+use crate::sidecars::rotation::OwnRotation;
 use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarSources};
-use crate::state::AdminState;
-use crate::telemetry::{Exposition, TelemetryListeners};
-use crate::vips::VipListeners;
-use crate::{backups, events, ingress, own_telemetry, plugins, process};
 
 /// The largest control message from a sidecar, such as a subscription to services or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
@@ -96,7 +101,7 @@ async fn serve_membership(
     let stop = CancellationToken::new();
     let shutdown = CancellationToken::new();
     let tasks = TaskTracker::new();
-    tasks.spawn(process::cancel_on_signal(stop.clone()));
+    tasks.spawn(signals::cancel_on_signal(stop.clone()));
     tokio::spawn(isthmus_identity::clock::watch());
     let started = tokio::select! {
         started = Box::pin(RunningGateway::start(config, join.clone(), pod, shutdown.clone())) => started,

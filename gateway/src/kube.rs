@@ -67,8 +67,8 @@ use tokio_util::sync::CancellationToken;
 pub use webhook::Injector;
 pub(crate) use webhook::NOT_JOINED;
 
-use crate::control::review::Reviewer;
-use crate::state_file::StateFile;
+use crate::io::state_file::StateFile;
+use crate::listeners::control::review::Reviewer;
 
 /// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn only at that moment that
 /// its pod is terminating, and need most of this time to stop sending it connections. Without open requests, the

@@ -2,56 +2,31 @@
 //!
 //! Each module uses only those of earlier rows:
 //!
-//! | layer | contents |
+//! | layer | what the gateway does there |
 //! | --- | --- |
-//! | `catch_up`, `expiry`, `fetch`, `http_server`, `process`, `quotas`, `sidecars`, `state_file`, `warnings` | downloads, signals, and shared tables |
-//! | `audit`, `hosts`, `ingress`, `probe`, `vips` | the audit trail in the log; instances with host names; listeners for clients without a sidecar; checks of local endpoints |
-//! | `live`, `paths`, `plugins`, `rotation`, `token_keys` | recent calls, relays, plug-ins, root rotation, JWT keys |
-//! | `links` | whom this gateway watches, by which path, and whether they are up |
-//! | `control`, `east_west`, `peers` | servers for sidecars and for other clusters; health reports |
-//! | `kube` | the work of a gateway in a pod |
-//! | `state` | the status and problems that operators see |
-//! | `backups`, `dashboard`, `events`, `explain`, `own_telemetry`, `telemetry` | readers of that state |
-//! | `admin` | the admin API |
-//! | `app` | startup and shutdown |
+//! | `io` | downloads, serves HTTP, and keeps state files |
+//! | `discovery` | resolves host names, probes endpoints, and fetches keys and plug-ins |
+//! | `sidecars` | keeps track of its sidecars and their calls |
+//! | `peering` | reaches and watches other gateways, and reports to them |
+//! | `listeners` | serves sidecars, other clusters, and clients without a sidecar |
+//! | `kube` | does its work in a pod |
+//! | `observe` | shows its status, problems, events and metrics |
+//! | `admin` | takes operators' commands, and writes backups |
+//! | `app` | starts and stops |
 
 #![deny(clippy::disallowed_methods)]
 
 pub mod admin;
 pub mod app;
-mod audit;
-mod backups;
-mod catch_up;
-pub mod control;
-mod dashboard;
-mod east_west;
-mod events;
-pub mod expiry;
-mod explain;
-mod fetch;
+pub mod discovery;
 #[cfg(test)]
 mod fixture;
-mod hosts;
-mod http_server;
-pub mod ingress;
+mod io;
 pub mod kube;
-mod links;
-pub mod live;
-mod own_telemetry;
-pub mod paths;
-pub mod peers;
-mod plugins;
-pub mod probe;
-pub mod process;
-pub mod quotas;
-pub mod rotation;
+pub mod listeners;
+pub mod observe;
+pub mod peering;
 pub mod sidecars;
 #[cfg(test)]
 #[path = "../../tests/calls/mod.rs"]
 mod simulation;
-pub mod state;
-mod state_file;
-pub mod telemetry;
-mod token_keys;
-pub mod vips;
-pub mod warnings;

@@ -1,9 +1,13 @@
-//! The gateway's records about the sidecars of its cluster: attached ones, refused ones, their source addresses, and
-//! their plaintext callers. The control port writes them.
+//! Keeps track of the cluster's sidecars: attached ones, refused ones, their source addresses and plaintext callers, the
+//! calls that they report (`live`), their shares of rate limits, and their progress in a root rotation. The control port
+//! writes these records.
 
 pub(crate) mod attached;
+pub mod live;
 mod plaintext;
+pub mod quotas;
 mod refused;
+pub mod rotation;
 mod sources;
 
 use std::net::IpAddr;

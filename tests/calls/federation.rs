@@ -30,8 +30,8 @@ use super::applications::ApplicationFault;
 use super::gateway::{self, Gateway, Member};
 use super::network::{Network, Pid};
 use super::world::{READER, WRITERS};
-use crate::live::{ComparisonPool, ReporterId};
-use crate::probe;
+use crate::discovery::probe;
+use crate::sidecars::live::{ComparisonPool, ReporterId};
 
 pub(super) const EAST_WEST: u16 = 15_443;
 /// The time that a view may take from a gateway to a sidecar.

@@ -31,13 +31,13 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use super::federation::fixed;
-use crate::control::ControlListener;
-use crate::east_west::{EastWestListener, EastWestTargets};
-use crate::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
-use crate::paths::{GatewayConnector, Outbound, PathSettings, PathTable, Relay, RelayService};
-use crate::peers::{HealthReporter, HealthService, LinkService};
-use crate::quotas::Quotas;
+use crate::listeners::control::ControlListener;
+use crate::listeners::east_west::{EastWestListener, EastWestTargets};
+use crate::peering::exchange::{HealthReporter, HealthService, LinkService};
+use crate::peering::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
+use crate::peering::paths::{GatewayConnector, Outbound, PathSettings, PathTable, Relay, RelayService};
 use crate::sidecars::SidecarSources;
+use crate::sidecars::quotas::Quotas;
 
 /// Returns a gateway's configuration, with further `lines` of YAML.
 pub(super) fn config(cluster: &ClusterName, address: IpAddr, lines: &str) -> GatewayConfig {

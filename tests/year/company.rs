@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use isthmus_gateway::vips::{VipBinding, VipListeners};
+use isthmus_gateway::listeners::vips::{VipBinding, VipListeners};
 use isthmus_identity::{LiveIdentity, clock};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::ServiceName;

@@ -3,7 +3,7 @@
 use isthmus_cli::gateway::{self, NodeAgentArgs, Startup};
 use isthmus_cli::{CliError, Extension, Logged};
 use isthmus_gateway::kube::node_agent;
-use isthmus_gateway::warnings::RecentWarnings;
+use isthmus_gateway::observe::warnings::RecentWarnings;
 use isthmus_proxy::memory::Allocator;
 
 #[global_allocator]

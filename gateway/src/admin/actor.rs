@@ -10,7 +10,7 @@ use isthmus_api::{ACTOR_HEADER, ActorClaim, ClaimedUser};
 use isthmus_model::registry::attribution::{Attribution, USER_NAME_LEN_MAX, User, UserKind};
 
 use super::failure::AdminError;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 /// The user whom a listener has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use isthmus_model::rules::external::is_metadata_service;
 use tokio::time::{Instant, sleep};
 
 use super::failure::{AdminError, read_json};
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 /// Allows for a DNS lookup and a connection attempt that times out. The CLI waits 20 s.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

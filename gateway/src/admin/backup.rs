@@ -14,9 +14,9 @@ use serde_json::json;
 
 use super::actor::Actor;
 use super::failure::{AdminError, read_json};
-use crate::audit;
-use crate::backups::seal;
-use crate::state::AdminState;
+use crate::admin::backups::seal;
+use crate::observe::audit;
+use crate::observe::state::AdminState;
 
 /// Handles `POST /v1/backup`.
 pub(super) async fn create(

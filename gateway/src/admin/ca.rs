@@ -22,7 +22,7 @@ use isthmus_model::registry::trust::{Root, RotationPhase};
 pub(super) use routes::{changes, reads};
 
 use super::failure::AdminError;
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// Starts a rotation to the root `next`, unless a rotation is in progress.
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, AdminError> {

@@ -18,7 +18,7 @@ use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::time::UnixMillis;
 
 use super::failure::AdminError;
-use crate::state::{AdminState, GatewaySnapshot, is_offline};
+use crate::observe::state::{AdminState, GatewaySnapshot, is_offline};
 
 /// The largest import request: two certificates at the registry's size limit, in hexadecimal, and the other fields.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;

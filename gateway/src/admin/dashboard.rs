@@ -15,9 +15,9 @@ use serde::Deserialize;
 
 use super::failure::AdminError;
 use super::traffic::{proxies, service_traffic, traffic};
-use crate::dashboard;
-use crate::live::prometheus::calls_by_cluster;
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::dashboard;
+use crate::observe::state::{AdminState, GatewaySnapshot};
+use crate::sidecars::live::prometheus::calls_by_cluster;
 
 /// A root is shown as due this many days before it expires. A rotation waits for every cluster; a year is enough.
 const ROOT_DUE_DAYS: u64 = 365;

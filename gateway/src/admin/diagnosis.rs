@@ -5,9 +5,9 @@ use axum::{Extension, Json};
 use serde_json::{Value, json};
 
 use super::traffic::{proxies, traffic};
-use crate::state::{AdminState, GatewaySnapshot};
-use crate::telemetry::Exposition;
-use crate::warnings;
+use crate::observe::state::{AdminState, GatewaySnapshot};
+use crate::observe::telemetry::Exposition;
+use crate::observe::warnings;
 
 /// The size limit of each section. A larger section is omitted, and listed in `left_out`.
 const PART_BYTES_MAX: usize = 2 << 20;

@@ -8,8 +8,8 @@ use isthmus_api::{Event, EventKey, EventState};
 use isthmus_model::value::time::UnixMillis;
 
 use super::remote::PeerQuery;
-use crate::live::STATES_PER_EVENT_MAX;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
+use crate::sidecars::live::STATES_PER_EVENT_MAX;
 
 /// The maximum difference between two gateways' timestamps for the same event.
 const TIMESTAMP_TOLERANCE: Duration = Duration::from_secs(30);

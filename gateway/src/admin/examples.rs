@@ -17,7 +17,7 @@ use isthmus_wire::observe::DryRun;
 use tokio::time::{Instant, timeout_at};
 
 use super::remote::PeerQuery;
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// The maximum number of example calls that a gateway lists, in total and per caller.
 const CALLS_MAX: usize = 2_000;
@@ -216,7 +216,7 @@ fn as_caller(service: &Service) -> WorkloadName {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixture::World;
+    use crate::observe::state::fixture::World;
 
     #[test]
     fn earlier_gateway_causes_no_gap_in_a_federation_without_relays() {

@@ -23,10 +23,10 @@ use super::failure::{AdminError, read_json};
 use super::remote::PeerQuery;
 use super::route_notes::bypassed_routes;
 use super::traffic::{moved_calls, observe, proxies};
-use crate::explain::{self, ExplainedCaller, Facts, OutboundHop, RoutedRequest};
 use crate::kube::{KubernetesReader, look_up};
-use crate::live::Lookback;
-use crate::state::AdminState;
+use crate::observe::explain::{self, ExplainedCaller, Facts, OutboundHop, RoutedRequest};
+use crate::observe::state::AdminState;
+use crate::sidecars::live::Lookback;
 
 /// The timeout for the sidecar's result; longer than the sidecar's own.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(8);

@@ -5,7 +5,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 
 use super::failure::AdminError;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 pub(super) async fn set_export_rule(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, AdminError> {
     let ExportRule { scope, clusters } = rule;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::explain::ask;
 use super::failure::{AdminError, read_json};
 use super::traffic::proxies;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 /// The most sidecars that one request queries.
 const SIDECARS_MAX: usize = 16;

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::failure::AdminError;
-use crate::peers::test_link;
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
+use crate::peering::exchange::test_link;
 
 /// Allows for the test's two transfers and a dozen slow round trips. The CLI waits 20 s.
 const LINK_TEST_TIMEOUT: Duration = Duration::from_secs(19);

@@ -20,7 +20,7 @@ use isthmus_model::registry::token::{ClusterRole, Token, TokenId};
 
 use super::actor::Attributed;
 use super::failure::{AdminError, read_json};
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// How long a leaving cluster waits for confirmation. The other clusters close its connections once they apply the
 /// departure, so the response may be lost; the log entry still arrives by replication.

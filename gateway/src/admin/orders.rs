@@ -15,9 +15,9 @@ use serde_json::json;
 
 use super::actor::Actor;
 use super::failure::{AdminError, read_json};
-use crate::audit;
-use crate::live::{LOG_LASTS_MAX, OrderError};
-use crate::state::AdminState;
+use crate::observe::audit;
+use crate::observe::state::AdminState;
+use crate::sidecars::live::{LOG_LASTS_MAX, OrderError};
 
 fn watchable(state: &AdminState, service: &ServiceName) -> u32 {
     let view = state.snapshots.borrow().clone();

@@ -8,7 +8,7 @@ use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::exports::ExportsByCluster;
 
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 /// Lists the clusters in which instances of `services` are overloaded. A cluster speaks only for its own exports.
 pub(super) async fn overloads<'a>(

@@ -21,7 +21,7 @@ use super::failure::{AdminError, read_json};
 use super::routes::BODY_BYTES_MAX;
 use super::{AuthenticatedUser, Surface, explain, known, orders, router};
 use crate::kube::KubernetesReader;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
 
 /// Builds the router for requests that have a [`KubernetesReader`] as an extension.
 pub(crate) fn reader_router(state: AdminState) -> Router {

@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::route_notes::RouteSummary;
 use super::{events, examples, explain};
-use crate::peers::PeerResponses;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
+use crate::peering::exchange::PeerResponses;
 
 /// The timeout for queries about events and routes. It is short because `status` and `service show` wait for them.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);

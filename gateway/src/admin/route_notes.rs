@@ -13,7 +13,7 @@ use isthmus_model::rules::http::{HttpRoute, RouteRule};
 use serde::{Deserialize, Serialize};
 
 use super::remote::PeerQuery;
-use crate::state::{AdminState, GatewaySnapshot, route_object};
+use crate::observe::state::{AdminState, GatewaySnapshot, route_object};
 
 /// The most exporting clusters that are asked, the nearest first.
 const ASKED_CLUSTERS_MAX: usize = 8;

@@ -24,7 +24,7 @@ use super::{
     membership, orders, takeover, tokens, traffic,
 };
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// The default limit on request bodies. A token request has under 300 bytes.
 pub(super) const BODY_BYTES_MAX: usize = 4096;

@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use super::{AuthenticatedUser, Surface, router};
-use crate::http_server::{serve_http, serve_http_with};
-use crate::state::AdminState;
-use crate::telemetry::Exposition;
+use crate::io::http_server::{serve_http, serve_http_with};
+use crate::observe::state::AdminState;
+use crate::observe::telemetry::Exposition;
 
 /// The admin socket's file mode: only the gateway's own user may connect.
 const SOCKET_MODE: u32 = 0o600;

@@ -11,8 +11,8 @@ use isthmus_model::service::AppProtocol;
 
 use super::overloads::overloads;
 use super::traffic::{moved_calls, observe};
-use crate::live::{Lookback, Observed};
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
+use crate::sidecars::live::{Lookback, Observed};
 
 /// The time over which shares are measured: a data plane's longest report interval.
 const MEASURED_OVER: Duration = Duration::from_secs(10);
@@ -144,7 +144,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::state::fixture::World;
+    use crate::observe::state::fixture::World;
 
     /// Returns the shares of two instances in `east` and a gateway of `west`, after these calls to the two clusters.
     fn shares(planned: [u32; 3], calls: [u32; 2], are_moved: bool) -> Vec<u32> {

@@ -16,8 +16,8 @@ use serde_json::json;
 
 use super::actor::Actor;
 use super::failure::{AdminError, read_json};
-use crate::audit;
-use crate::state::{AdminState, is_offline};
+use crate::observe::audit;
+use crate::observe::state::{AdminState, is_offline};
 
 pub(super) fn routes() -> Router<AdminState> {
     Router::new()

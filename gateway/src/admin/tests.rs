@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::*;
-use crate::state::fixture::World;
-use crate::state::{AdminState, Proposals};
+use crate::observe::state::fixture::World;
+use crate::observe::state::{AdminState, Proposals};
 
 impl World {
     fn on(&self, surface: Surface) -> Asked {

@@ -24,7 +24,7 @@ use isthmus_settings::registry::GatewayAddresses;
 
 use super::failure::AdminError;
 use crate::kube::EAST_WEST_SERVICE;
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// The longest lifetime of a join token. Most are used within minutes; a forgotten one should not stay valid.
 const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -9,10 +9,10 @@ use isthmus_model::decision::comparison::{self, MovedTraffic};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 
-use crate::live::{DENIALS_COUNTED_FOR, Lookback, Observed, PRESENT, STEP};
-use crate::peers::PeerResponses;
+use crate::observe::state::AdminState;
+use crate::peering::exchange::PeerResponses;
+use crate::sidecars::live::{DENIALS_COUNTED_FOR, Lookback, Observed, PRESENT, STEP};
 use crate::sidecars::own_proxies;
-use crate::state::AdminState;
 
 /// Lists the sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {

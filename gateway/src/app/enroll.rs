@@ -13,9 +13,9 @@ use isthmus_model::registry::outcome::Refusal;
 use isthmus_settings::registry::GatewayName;
 
 use crate::kube::{CREDENTIAL_RETRY_DELAY, EnrollMethods, InPod};
-use crate::paths::GatewayConnector;
-use crate::paths::advertise::first_address;
-use crate::state::AdminState;
+use crate::observe::state::AdminState;
+use crate::peering::paths::GatewayConnector;
+use crate::peering::paths::advertise::first_address;
 
 /// The delay before a failed rejoin is retried.
 const REJOIN_RETRY_DELAY: Duration = Duration::from_secs(15);

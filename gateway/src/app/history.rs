@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::state_file::StateFile;
+use crate::io::state_file::StateFile;
 
 /// The history's file in the data directory.
 const FILE: &str = "readiness.json";

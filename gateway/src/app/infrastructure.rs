@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::inputs::SharedWatch;
 use crate::kube::{InPod, Networks};
-use crate::paths::publish_if_changed;
+use crate::peering::paths::publish_if_changed;
 
 /// Follows these addresses until `shutdown`.
 pub(super) fn watch_infrastructure(
@@ -83,7 +83,7 @@ fn collect(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixture::World;
+    use crate::observe::state::fixture::World;
 
     #[test]
     fn gateways_are_known_by_all_their_addresses_and_ports() {

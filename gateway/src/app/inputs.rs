@@ -28,17 +28,20 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::east_west::EastWestListener;
-use crate::expiry::HeldCertificates;
-use crate::fetch::FetchAllowlist;
-use crate::fetch::problems::FetchProblems;
-use crate::hosts::HostInputs;
+use crate::discovery::hosts;
+use crate::discovery::hosts::HostInputs;
+use crate::discovery::plugins;
+use crate::discovery::probe;
+use crate::discovery::token_keys;
+use crate::io::fetch::FetchAllowlist;
+use crate::io::fetch::problems::FetchProblems;
+use crate::io::state_file::StateFile;
 use crate::kube::InPod;
-use crate::paths::{GatewayConnector, PathTable};
-use crate::state::Fetched;
-use crate::state_file::StateFile;
-use crate::vips::VipBinding;
-use crate::{hosts, plugins, probe, token_keys};
+use crate::listeners::east_west::EastWestListener;
+use crate::listeners::expiry::HeldCertificates;
+use crate::listeners::vips::VipBinding;
+use crate::observe::state::Fetched;
+use crate::peering::paths::{GatewayConnector, PathTable};
 
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";

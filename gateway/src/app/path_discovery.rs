@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use super::GatewayContext;
 use crate::kube::InPod;
-use crate::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
-use crate::paths::advertise::{self, AdvertisedHosts};
-use crate::paths::{GatewayConnector, Outbound, PathSettings, Relay, roles};
+use crate::peering::links::{Attacher, DialBackReceiver, InputChannels, LinkDriver, LinkDriverParts};
+use crate::peering::paths::advertise::{self, AdvertisedHosts};
+use crate::peering::paths::{GatewayConnector, Outbound, PathSettings, Relay, roles};
 
 /// The relay and forwarding components that the east-west and control listeners need.
 pub(super) struct PathComponents {

@@ -13,10 +13,10 @@ use tokio_util::task::TaskTracker;
 
 use super::GatewayContext;
 use super::inputs::SharedWatch;
-use crate::audit;
-use crate::catch_up::CatchUp;
-use crate::peers::{copy_catalog, copy_token_keys};
-use crate::state::AdminState;
+use crate::discovery::catch_up::CatchUp;
+use crate::observe::audit;
+use crate::observe::state::AdminState;
+use crate::peering::exchange::{copy_catalog, copy_token_keys};
 
 /// Starts the tasks that sync `config` and `catalog` to the registry, and that act on the health of `peers`.
 pub(super) fn start_registry_tasks(

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{GatewayContext, RunningGateway};
 use crate::kube::LEAVE_AFTER;
-use crate::peers::wait_for_successor;
+use crate::peering::exchange::wait_for_successor;
 
 /// The time for the announcement of a sibling that has got its signal at the same moment.
 const SIBLING_NOTICE_WITHIN: Duration = Duration::from_millis(100);

@@ -22,8 +22,8 @@ use kube::{Api, Error};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{InPod, LastFailure};
-use crate::paths::GatewayConnector;
-use crate::paths::advertise::first_address;
+use crate::peering::paths::GatewayConnector;
+use crate::peering::paths::advertise::first_address;
 
 /// The label of Secrets with which gateways ask for a token.
 pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";

@@ -20,7 +20,7 @@ use tokio::time::{Instant, interval_at, sleep};
 use super::InPod;
 use super::leader::{FailureBackoff, OWNER_SERVICE};
 use super::status::served;
-use crate::live::Live;
+use crate::sidecars::live::Live;
 
 /// The interval at which ongoing events are rewritten, because Kubernetes deletes an Event after an hour.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1_800);

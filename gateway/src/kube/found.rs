@@ -18,7 +18,7 @@ use kube::api::{ObjectMeta, PostParams};
 
 use super::InPod;
 use super::enroll::{EnrollStep, StepError};
-use crate::paths::GatewayConnector;
+use crate::peering::paths::GatewayConnector;
 
 const FOUNDER_KEY: &str = "founder-key";
 

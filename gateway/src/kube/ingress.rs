@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{InPod, LastFailure};
-use crate::expiry::HeldCertificates;
-use crate::ingress::FrontProxies;
+use crate::listeners::expiry::HeldCertificates;
+use crate::listeners::ingress::FrontProxies;
 
 /// The pause before a port is bound again. Its former listener closes within milliseconds.
 const REBIND_PAUSE: Duration = Duration::from_millis(200);

@@ -32,7 +32,7 @@ use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
 use resources::Constraints;
 use serde_json::{Value, json};
 
-use crate::control::review::token_audience;
+use crate::listeners::control::review::token_audience;
 
 /// The init container that installs the redirection rules.
 const REDIRECT: &str = "isthmus-redirect";

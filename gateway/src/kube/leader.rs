@@ -21,8 +21,8 @@ use tokio::sync::watch;
 
 use super::lease::Tenure;
 use super::{InPod, LastFailure, UnusableSecrets};
-use crate::catch_up::{Knowledge, wait_for_knowledge};
-use crate::fetch::problems::FetchProblems;
+use crate::discovery::catch_up::{Knowledge, wait_for_knowledge};
+use crate::io::fetch::problems::FetchProblems;
 
 /// The chart's Service that owns the objects which gateways create in their namespace.
 pub(super) const OWNER_SERVICE: &str = "isthmus";

@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::paths::publish_if_changed;
+use crate::peering::paths::publish_if_changed;
 
 /// The file with the siblings' addresses, by which a gateway finds them if it starts without the API server.
 pub(super) const FILE: &str = "siblings.json";

@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use super::InPod;
 use super::siblings::{has_pending_liveness_check, is_ready, set_present};
-use crate::paths::publish_if_changed;
+use crate::peering::paths::publish_if_changed;
 
 /// How often the health of the cluster's other gateways is read.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);

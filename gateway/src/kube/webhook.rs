@@ -40,8 +40,8 @@ use super::inject::resources::Constraints;
 use super::inject::user::UID_RANGE_ANNOTATION;
 use super::inject::{Injection, InjectionSettings};
 use super::{InPod, queries};
-use crate::expiry::{CertificateKind, HeldCertificates};
-use crate::http_server::serve_connection;
+use crate::io::http_server::serve_connection;
+use crate::listeners::expiry::{CertificateKind, HeldCertificates};
 
 const HOST: &str = "isthmus-webhook.isthmus-system.svc";
 /// The Secret with its certificate.

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::oracle::Oracle;
-use crate::paths::{PathTable, Relay};
+use crate::peering::paths::{PathTable, Relay};
 use crate::simulation::applications::read_head;
 use crate::simulation::federation::fixed;
 use crate::simulation::gateway::{Gateway, data_plane};

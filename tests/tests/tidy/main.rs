@@ -45,13 +45,15 @@ const ALLOWED: [(&str, &str); 20] = [
     ("isthmus-test-features", "model"),
 ];
 /// The modules whose comment has a table of layers. A submodule uses only those of earlier rows.
-const LAYERED: [&str; 6] = [
+const LAYERED: [&str; 8] = [
     "federation/model/src/lib.rs",
     "federation/model/src/rules.rs",
     "federation/src/lib.rs",
     "proxy/src/lib.rs",
     "proxy/src/pipeline.rs",
     "gateway/src/lib.rs",
+    "gateway/src/observe.rs",
+    "gateway/src/peering.rs",
 ];
 /// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];

@@ -19,7 +19,7 @@ use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::digest::Digest;
 
 use crate::admin::failure::AdminError;
-use crate::state::GatewaySnapshot;
+use crate::observe::state::GatewaySnapshot;
 
 fn conflict(why: impl fmt::Display) -> AdminError {
     AdminError::new(StatusCode::CONFLICT, why.to_string())

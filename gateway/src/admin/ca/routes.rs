@@ -11,7 +11,7 @@ use isthmus_model::registry::outcome::Outcome;
 
 use crate::admin::actor::Attributed;
 use crate::admin::failure::{AdminError, read_json};
-use crate::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::{AdminState, GatewaySnapshot};
 
 /// The largest rotation request. It fits a certificate and a sealed key for more gateways than can be voters, in
 /// hexadecimal.

@@ -7,7 +7,7 @@ use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 
 use super::*;
-use crate::state::fixture::World;
+use crate::observe::state::fixture::World;
 
 impl World {
     /// Applies a command as if a gateway of `origin` had proposed it.

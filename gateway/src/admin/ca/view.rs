@@ -13,7 +13,7 @@ use isthmus_model::registry::trust::{Custody, Root, RotationPhase};
 use isthmus_model::value::digest::Digest;
 
 use crate::admin::tokens::token_state;
-use crate::state::{GatewaySnapshot, reach};
+use crate::observe::state::{GatewaySnapshot, reach};
 
 impl GatewaySnapshot {
     pub(in crate::admin) fn ca(&self) -> api::Ca {

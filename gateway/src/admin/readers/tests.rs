@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use super::*;
-use crate::state::fixture::World;
+use crate::observe::state::fixture::World;
 
 fn namespace(name: &str) -> ReadScope {
     ReadScope::Namespace(name.parse().expect("valid"))

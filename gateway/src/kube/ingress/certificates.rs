@@ -19,7 +19,7 @@ use kube::{Api, Client, Error};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::expiry::{CertificateKind, HeldCertificates};
+use crate::listeners::expiry::{CertificateKind, HeldCertificates};
 
 /// How often to look for renewed certificates.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,0 +1,72 @@
+//! Authenticates a sidecar's `Hello`: by service account token in a pod, otherwise by workload token, certificate or
+//! Unix user.
+
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_wire::control::Hello;
+use tonic::{Code, Status};
+
+use super::ControlContext;
+use crate::listeners::control::credential::{PresentedCredential, SidecarCredential, accept_unconfirmed, authenticate};
+
+/// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
+pub(super) async fn authenticate_client(
+    inputs: &ControlContext,
+    hello: &Hello,
+    presented: PresentedCredential,
+    own_address: IpAddr,
+    source: Option<IpAddr>,
+) -> Result<(WorkloadName, SidecarCredential), Status> {
+    let stranger = matches!(presented, PresentedCredential::User(uid) if !inputs.users.contains_key(&uid));
+    let authenticated = if hello.service_account_token.is_empty() {
+        let registry = inputs.registry.borrow().clone();
+        authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
+    } else {
+        by_service_account(inputs, hello, presented, own_address, source).await
+    };
+    authenticated.inspect_err(|status| {
+        let why = status.message();
+        // Log unknown users at debug level only: any local user could otherwise flood the log by connecting repeatedly.
+        if stranger {
+            tracing::debug!(%own_address, why, "refused a sidecar");
+        } else {
+            tracing::warn!(%own_address, why, "refused a sidecar");
+        }
+        // Record the refusal only if the client connects from the address that it claims, which could be another
+        // workload's.
+        if source_matches_claim(source, own_address) {
+            inputs.refused.record(own_address, why);
+        }
+    })
+}
+
+/// Whether a connection comes from the address that its client claims.
+fn source_matches_claim(source: Option<IpAddr>, claimed: IpAddr) -> bool {
+    source.map(|source| source.to_canonical()) == Some(claimed)
+}
+
+/// Authenticates a pod by its service account token. The connection must come from the address that the pod claims.
+async fn by_service_account(
+    inputs: &ControlContext,
+    hello: &Hello,
+    presented: PresentedCredential,
+    claimed: IpAddr,
+    source: Option<IpAddr>,
+) -> Result<(WorkloadName, SidecarCredential), Status> {
+    let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
+        Status::unimplemented("this gateway is not in a pod and cannot verify service accounts: use a workload token")
+    })?;
+    if !source_matches_claim(source, claimed) {
+        return Err(Status::permission_denied(format!(
+            "the pod at {claimed} connects from {source:?}: check for source NAT between the pod and the gateway"
+        )));
+    }
+    match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {
+        (Err(status), PresentedCredential::Certificate(presented)) if status.code() == Code::Unavailable => {
+            accept_unconfirmed(&presented, &inputs.site)
+        }
+        (reviewed, _) => Ok((reviewed?, SidecarCredential::ServiceAccount)),
+    }
+}
