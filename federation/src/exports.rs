@@ -4,7 +4,7 @@
 //! a quorum are therefore coalesced, and written when the quorum returns. The difference starts from the last state in
 //! which both matched, so changes by other clusters cost nothing here. A drained cluster exports nothing.
 //!
-//! One of a cluster's gateways writes for it ([`isthmus_model::decision::export_writer`]). If it fails, the next one
+//! One of a cluster's gateways writes for it ([`isthmus_model::health::export_writer`]). If it fails, the next one
 //! writes its own catalog, which is the same once both have the same manifests. While any gateway of the federation
 //! does not support a setting of a service, exports omit it. `CallerLists` has the rules for `export-to`.
 
@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::{drain, export_writer};
 use isthmus_model::health::PeerTable;
+use isthmus_model::health::{drain, export_writer};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;

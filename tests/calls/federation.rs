@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{BearerToken, ClusterAuthority, LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::fixture;
+use isthmus_model::links::watches::WatchDemand;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, RegistryEntry};

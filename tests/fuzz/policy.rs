@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bolero::generator::*;
-use isthmus_model::decision::membership::{MembershipDenial, may_call, may_call_at};
+use isthmus_model::access::membership::{MembershipDenial, may_call, may_call_at};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::Endpoint;

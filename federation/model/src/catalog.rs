@@ -1,6 +1,7 @@
 //! The catalog of one cluster: its services and rules, as read from manifests or the API server.
 
 mod diff;
+pub mod host_access;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

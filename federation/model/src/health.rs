@@ -1,5 +1,8 @@
 //! The state that gateways exchange outside Raft: liveness, capacity, and the paths between them.
 
+pub mod drain;
+pub mod export_writer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

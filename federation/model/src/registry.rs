@@ -27,11 +27,13 @@ pub mod restoration;
 pub mod roles;
 mod rotation;
 mod signatures;
+pub mod survival;
 pub mod takeover;
 pub mod terms;
 pub mod token;
 pub mod trust;
 pub mod vip;
+pub mod voters;
 pub mod voucher;
 
 use std::collections::BTreeSet;

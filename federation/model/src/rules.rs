@@ -9,7 +9,7 @@
 //! | layer | contents |
 //! | --- | --- |
 //! | `path`, `selector`, `server_tls`, `tenancy`, `text` | values that rules are made of; the trusted namespaces |
-//! | `pattern`, `traffic` | string matchers; traffic policies |
+//! | `pattern`, `quota`, `traffic` | string matchers; the division of rate limits; traffic policies |
 //! | `http`, `subsets` | routes and their destinations |
 //! | `authentication`, `external`, `ingress`, `residency` | JWTs, external hosts, ingress listeners, data residency |
 //! | `authorization`, `plugin`, `telemetry` | access policies, plug-ins, and settings of logs and traces |
@@ -22,6 +22,7 @@ pub mod ingress;
 pub mod path;
 pub mod pattern;
 pub mod plugin;
+pub mod quota;
 pub mod residency;
 pub mod selector;
 pub mod server_tls;

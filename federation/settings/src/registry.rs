@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use isthmus_model::decision::voters;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NO_ADDRESS;
+use isthmus_model::registry::voters;
 
 /// By default, a gateway is readmitted automatically for this long after its certificate expires. Sidecars have the
 /// same default.

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use isthmus_identity::{IdentityError, RootAuthority, random_digest, takeover};
-use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::attribution::Attribution;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 use isthmus_model::registry::trust::Custody;
+use isthmus_model::registry::voters::is_majority;
 
 use super::context::{GreetedPeer, NodeContext};
 use super::file::{self, StartError};

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use isthmus_identity::sha256;
-use isthmus_model::decision::voters::is_majority;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::voters::is_majority;
 use isthmus_model::value::digest::Digest;
 use parking_lot::Mutex;
 use tokio::sync::watch;

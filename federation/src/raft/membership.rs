@@ -1,6 +1,6 @@
 //! The leader's management of learners and voters.
 //!
-//! The registry defines the members; the pure plan in [`isthmus_model::decision::voters`] chooses the voters. This task
+//! The registry defines the members; the pure plan in [`isthmus_model::registry::voters`] chooses the voters. This task
 //! moves the Raft membership toward that plan, one step at a time, and only while this node leads. Every step follows
 //! from the current state alone, so a new leader continues where the last one stopped.
 
@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::voters::{self, VOTERS_MIN, VoterCandidate, VoterLimits, is_majority};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::Trust;
+use isthmus_model::registry::voters::{self, VOTERS_MIN, VoterCandidate, VoterLimits, is_majority};
 use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::Voting;
 use openraft::error::{ClientWriteError, RaftError};

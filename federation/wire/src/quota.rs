@@ -1,6 +1,6 @@
 //! The messages that gateways and sidecars exchange about federation-wide rate limits.
 
-use isthmus_model::decision::quota::{Quota, QuotaShare, Usage};
+use isthmus_model::rules::quota::{Quota, QuotaShare, Usage};
 
 use crate::control::LimitPart;
 use crate::error::WireError;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use isthmus_api::{AddressFound, AddressHint, Clusters, GatewayRemoval, MembershipChange, MembershipChanged};
-use isthmus_model::decision::drain;
+use isthmus_model::health::drain;
 use isthmus_model::name::host::{HostPort, HostPortError};
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::terms::TermsChange;

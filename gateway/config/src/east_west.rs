@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use isthmus_model::decision::paths::SidecarPath;
+use isthmus_model::links::paths::SidecarPath;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::ADVERTISED_MAX;
 use isthmus_settings::section::ConfigSection;

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use isthmus_model::decision::host_access::{HostGrant, HostPermissions};
+use isthmus_model::catalog::host_access::{HostGrant, HostPermissions};
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::pattern::Pattern;

@@ -4,8 +4,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use isthmus_identity::{CONTACTS_MAX, ROOT_LIFETIME};
-use isthmus_model::decision::voters::VOTERS_MAX;
 use isthmus_model::name::host::HostPort;
+use isthmus_model::registry::voters::VOTERS_MAX;
 use isthmus_settings::section::ConfigSection;
 use isthmus_settings::tree::Located;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_api::ExplainRequest;
 use isthmus_federation::caller;
-use isthmus_model::decision::membership::may_call;
+use isthmus_model::access::membership::may_call;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::node::NodeId;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use isthmus_config::{GatewayConfig, is_loopback};
-use isthmus_model::decision::host_access::ClusterInfrastructure;
+use isthmus_model::catalog::host_access::ClusterInfrastructure;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_resolver::machine_addresses;

@@ -11,7 +11,7 @@ use isthmus_federation::own_identity::{IdentityStatus, PeerDialOptions};
 use isthmus_federation::{Handle, ReplicaOptions, publish};
 use isthmus_identity::{LiveIdentity, clock};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::host_access::ClusterInfrastructure;
+use isthmus_model::catalog::host_access::ClusterInfrastructure;
 use isthmus_model::health::{LocalHealth, PeerTable, ShutOut};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::view::View;

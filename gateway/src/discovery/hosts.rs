@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use instances::{InstanceBuilder, followed_names};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::host_access::{ClusterInfrastructure, HostPermissions};
+use isthmus_model::catalog::host_access::{ClusterInfrastructure, HostPermissions};
 use isthmus_model::name::host::HostName;
 use isthmus_resolver::{KnownHost, Resolver};
 use isthmus_sources::ObjectKind;

@@ -15,7 +15,7 @@ use std::fmt::Display;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
 use isthmus_api::{EntryPoint, ExplainRequest, Explanation, MovedCalls, Proxy, Step, StepState};
-use isthmus_model::decision::membership::MembershipDenial::NotHere;
+use isthmus_model::access::membership::MembershipDenial::NotHere;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, Label, NamespacedName, ServiceName};

@@ -29,9 +29,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use connect::{GatewayConnector, resolve};
-use isthmus_model::decision::paths::{GatewayPath, Hop, Paths};
-use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::health::{DialTargets, ReachabilityReport};
+use isthmus_model::links::paths::{GatewayPath, Hop, Paths};
+use isthmus_model::links::watches::WatchDemand;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};

@@ -1,4 +1,4 @@
-//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::decision::quota`] has the
+//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::rules::quota`] has the
 //! algorithm.
 //!
 //! Usage travels in the health streams: the shares change every second, too often for the registry.
@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::raft::status::RegistryStatus;
-use isthmus_model::decision::quota::{FairShare, QuotaShare, Usage, data_plane_share, divide_limit};
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::rules::quota::{FairShare, QuotaShare, Usage, data_plane_share, divide_limit};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
@@ -241,7 +241,7 @@ impl Limit {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::decision::quota::Quota;
+    use isthmus_model::rules::quota::Quota;
 
     use super::*;
 

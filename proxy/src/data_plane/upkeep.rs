@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::reauthorization::changes_access;
+use isthmus_model::access::reauthorization::changes_access;
 use isthmus_model::name::ServiceName;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Coverage, View};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::{Request, StatusCode};
-use isthmus_model::decision::membership::services_at;
+use isthmus_model::access::membership::services_at;
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;

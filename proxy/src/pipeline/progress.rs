@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use http::{Request, Response, StatusCode};
-use isthmus_model::decision::membership::{may_call, may_call_at};
+use isthmus_model::access::membership::{may_call, may_call_at};
 
 use super::context::{Connection, ConnectionScope, Error, InboundTarget, PeerSession};
 use crate::http::{Body, RequestBody, reply};

@@ -1,4 +1,4 @@
-//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::decision::quota`] has the
+//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::rules::quota`] has the
 //! algorithm.
 
 use std::collections::HashMap;
@@ -6,8 +6,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use isthmus_model::decision::quota::{Count, Quota, QuotaShare, Usage};
 use isthmus_model::rules::http::RateLimit;
+use isthmus_model::rules::quota::{Count, Quota, QuotaShare, Usage};
 use isthmus_wire::quota::LIMITS_PER_SIDECAR_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

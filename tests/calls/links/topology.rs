@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use isthmus_federation::timers::QUIET_HEARTBEAT;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::health::PeerTable;
+use isthmus_model::links::watches::WatchDemand;
 use isthmus_model::registry::node::{NO_ADDRESS, NodeId};
 use isthmus_model::value::map::OrdMap;
 use isthmus_proxy::net::tcp::{TcpStream, VirtualNetwork};

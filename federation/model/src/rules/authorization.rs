@@ -3,7 +3,7 @@
 //! The terms and the evaluation order are Istio's (`AuthorizationPolicy`, `security.istio.io/v1`). A request that
 //! matches a `DENY` policy is denied. Otherwise, if there are `ALLOW` policies, one of them must match. Otherwise the
 //! request is allowed. The policies of a waypoint and those of the workload are two layers, and a request has to pass
-//! both. All of this comes after the default check ([`crate::decision::membership`]), which no rule here can
+//! both. All of this comes after the default check ([`crate::access::membership`]), which no rule here can
 //! loosen.
 //!
 //! An unknown value, such as the address of a caller in another cluster, equals none of the values that a rule lists,

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isthmus_model::decision::voters::is_majority;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::voters::is_majority;
 use isthmus_wire::peer::election_client::ElectionClient;
 use isthmus_wire::peer::{Candidacy, Claim, Confirmation, Opinion, Standing, election_server};
 use openraft::CommittedLeaderId;

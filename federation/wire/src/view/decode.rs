@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use isthmus_model::decision::paths::STANDBY_PATHS_MAX;
 use isthmus_model::health::{Reach, ReplicaFreshness};
+use isthmus_model::links::paths::STANDBY_PATHS_MAX;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::departure::{DENIED_MAX, DEPARTED_MAX, DepartureTimes};

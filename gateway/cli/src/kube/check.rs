@@ -21,7 +21,7 @@ use std::time::SystemTime;
 
 use isthmus_api::{NameLookup, Status};
 use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK, ZONE};
-use isthmus_model::decision::voters::VOTERS_MIN;
+use isthmus_model::registry::voters::VOTERS_MIN;
 use isthmus_settings::sidecar::INBOUND_PORT;
 use isthmus_sources::{MCS_GROUP, Problem, ProblemSeverity, ReadOptions, SIDECAR_LABEL};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::host_access::{AddressGuard, ClusterInfrastructure, HostPermissions};
+use isthmus_model::catalog::host_access::{AddressGuard, ClusterInfrastructure, HostPermissions};
 use isthmus_model::name::host::HostName;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_config::kube::MANAGER;
-use isthmus_model::decision::host_access::HostPermissions;
+use isthmus_model::catalog::host_access::HostPermissions;
 use isthmus_model::name::ServiceName;
 use isthmus_sources::{EXTERNAL_NAME_ADVICE, ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 use k8s_openapi::api::core::v1::Service;

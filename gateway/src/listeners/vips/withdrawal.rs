@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::SocketAddr;
 
-use isthmus_model::decision::reauthorization::FORBIDDEN_GRACE;
+use isthmus_model::access::reauthorization::FORBIDDEN_GRACE;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use isthmus_api::ExplainRequest;
-use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
+use isthmus_model::access::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::{AccessRequest, HttpRequest, evaluate_policies};

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use isthmus_api::{EntryPoint, ExplainRequest, Explanation, ExternalRequest, INGRESS_STEP, Step, StepState};
-use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
+use isthmus_model::access::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::{AccessRequest, HttpRequest, evaluate_policies};

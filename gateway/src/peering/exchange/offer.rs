@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use isthmus_model::decision::drain;
+use isthmus_model::health::drain;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, NamedInstance};

@@ -12,7 +12,7 @@ use isthmus_federation::route::Segments;
 use isthmus_identity::LiveIdentity;
 use isthmus_identity::tls::CredentialsLease;
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
-use isthmus_model::decision::paths::Hop;
+use isthmus_model::links::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_proxy::net::socket::enable_keepalive;

@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use deadlines::Deadlines;
 use hops::Lookups;
-use isthmus_model::decision::watches::WatchDemand;
 use isthmus_model::health::{PeerHealth, PeerTable, ProtocolReport, ReachabilityReport, WatchTerms};
+use isthmus_model::links::watches::WatchDemand;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;

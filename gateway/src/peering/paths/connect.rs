@@ -7,7 +7,7 @@ use std::sync::Arc;
 use isthmus_config::{GatewayConfig, is_loopback};
 use isthmus_federation::route::{Connect, DialRoute, Segments};
 use isthmus_identity::tls::dial::{DialCandidate, dial_tcp};
-use isthmus_model::decision::paths::Hop;
+use isthmus_model::links::paths::Hop;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::admission::is_dialable;
 use isthmus_model::rules::external::is_metadata_service;

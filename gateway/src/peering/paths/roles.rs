@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use isthmus_federation::Handle;
 use isthmus_federation::status::Role;
-use isthmus_model::decision::paths::GatewayPath;
 use isthmus_model::health::{PeerHealth, PeerTable};
+use isthmus_model::links::paths::GatewayPath;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use isthmus_runtime::grid::timeout_about;

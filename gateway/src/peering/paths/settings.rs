@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use isthmus_config::GatewayConfig;
-use isthmus_model::decision::paths::SidecarPath;
+use isthmus_model::links::paths::SidecarPath;
 use isthmus_model::name::host::HostPort;
 
 /// The settings for indirect paths, with their defaults filled in.

@@ -8,8 +8,8 @@ use std::slice;
 use std::sync::Arc;
 
 use http::{HeaderValue, Request};
-use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
-use isthmus_model::decision::reauthorization::{Revocation, direct_revocation};
+use isthmus_model::access::caller::{ForwardedClient, PeerCredential, identify};
+use isthmus_model::access::reauthorization::{Revocation, direct_revocation};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authentication::JwtRule;

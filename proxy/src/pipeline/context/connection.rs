@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
-use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
+use isthmus_model::access::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authorization::Caller;

@@ -1,8 +1,8 @@
 //! Times how long a session's cluster has been forbidden to export its service. A session has one cluster and one
 //! service, so ending it ends exactly the forbidden calls, of any kind, and a call needs no check of its own.
 
+use isthmus_model::access::reauthorization::{ExportBan, FORBIDDEN_GRACE, export_ban};
 use isthmus_model::decision::plan::LookupKey;
-use isthmus_model::decision::reauthorization::{ExportBan, FORBIDDEN_GRACE, export_ban};
 use tokio::time::Instant;
 
 use super::{PoolState, SessionPoolKey};

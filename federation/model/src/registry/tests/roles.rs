@@ -2,7 +2,7 @@
 //! survives.
 
 use super::*;
-use crate::decision::survival::FaultTolerance;
+use crate::registry::survival::FaultTolerance;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Voter, Witness};
 use crate::registry::token::Invitation;
 

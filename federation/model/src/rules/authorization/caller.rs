@@ -24,7 +24,7 @@ const INGRESS_ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "is
 /// `istio`.
 const CLASS_SUFFIX: &str = "-istio";
 
-/// The caller's attributes that policies match. [`identify`](crate::decision::caller::identify) derives them from a
+/// The caller's attributes that policies match. [`identify`](crate::access::caller::identify) derives them from a
 /// connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller<'a> {

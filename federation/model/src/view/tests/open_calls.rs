@@ -1,7 +1,7 @@
 //! Tests the rules for open calls: to an instance that is in several services, and on the caller's side.
 
 use super::*;
-use crate::decision::reauthorization::{EstablishedCall, ExportBan, RoutedDestination, crossed_border, export_ban};
+use crate::access::reauthorization::{EstablishedCall, ExportBan, RoutedDestination, crossed_border, export_ban};
 use crate::rules::authorization::{AccessRequest, AccessRules, AuthzAction, AuthzRule, Caller};
 use crate::rules::residency::ResidencyRule;
 use crate::rules::selector::Selector;

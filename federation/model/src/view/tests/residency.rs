@@ -5,7 +5,7 @@ mod standbys;
 use super::*;
 use crate::decision::plan::standby::decide_standby;
 use crate::decision::plan::why_no_instance;
-use crate::decision::watches::failover_clusters;
+use crate::links::watches::failover_clusters;
 use crate::registry::terms::TermsChange;
 use crate::registry::token::Invitation;
 use crate::rules::http::{HttpRoute, Match, Parent, Processed, Processor, RouteAction, RouteBackend, RouteRule};

@@ -4,8 +4,8 @@ use isthmus_api::{Gateway, Problem};
 use isthmus_federation::replicas::DISK_FREE_MIN;
 use isthmus_federation::second_founding_message;
 use isthmus_federation::status::Role;
-use isthmus_model::decision::survival::FaultTolerance;
 use isthmus_model::health::Reach;
+use isthmus_model::registry::survival::FaultTolerance;
 use isthmus_model::registry::token::ClusterRole;
 
 use super::GatewaySnapshot;

@@ -5,8 +5,8 @@ mod relays;
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::Problem;
-use isthmus_model::decision::paths::GatewayPath;
 use isthmus_model::health::{PeerHealth, Reach};
+use isthmus_model::links::paths::GatewayPath;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::NodeId;
 

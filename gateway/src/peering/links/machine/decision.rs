@@ -1,16 +1,16 @@
 //! The decision over all peers: from the hubs' reports to probes, from probes to paths, and from paths to watches.
 //!
 //! Watches in turn select the hubs and the probes. So the steps are repeated until a pass changes nothing. Only then do
-//! watches end, so that an intermediate result closes no stream. The rules themselves are in [`isthmus_model::decision::paths`] and
-//! [`isthmus_model::decision::watches`].
+//! watches end, so that an intermediate result closes no stream. The rules themselves are in [`isthmus_model::links::paths`] and
+//! [`isthmus_model::links::watches`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isthmus_federation::timers::ROUND_TRIPS_PER_CALL;
-use isthmus_model::decision::paths::{Hop, PathObservations, Paths, Probe, SidecarPath};
-use isthmus_model::decision::watches::{HubCoverage, WatchCandidate, WatchInputs};
 use isthmus_model::health::{PeerHealth, PeerReachability, PeerTable, Reach, WatchTerms};
+use isthmus_model::links::paths::{Hop, PathObservations, Paths, Probe, SidecarPath};
+use isthmus_model::links::watches::{HubCoverage, WatchCandidate, WatchInputs};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::registry::node::{NO_ADDRESS, NodeId};

@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_model::decision::paths::{GatewayPath, Hop, Probe, ProbeStatus};
 use isthmus_model::health::Reach;
+use isthmus_model::links::paths::{GatewayPath, Hop, Probe, ProbeStatus};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NO_ADDRESS};
 use tokio::time::Instant;

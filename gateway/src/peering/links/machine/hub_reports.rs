@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::{has_signed, sha256};
-use isthmus_model::decision::watches::HubCoverage;
 use isthmus_model::health::{PeerReachability, SignedSummary};
+use isthmus_model::links::watches::HubCoverage;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;

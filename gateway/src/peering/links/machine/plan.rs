@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::timers::QUIET_HEARTBEAT;
-use isthmus_model::decision::paths::{GatewayPath, Hop, PathObservations};
 use isthmus_model::health::{DialTargets, Reach, ReachabilityReport, WatchTerms};
+use isthmus_model::links::paths::{GatewayPath, Hop, PathObservations};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_model::decision::paths::{GatewayPath, Hop, Paths};
+use isthmus_model::links::paths::{GatewayPath, Hop, Paths};
 use isthmus_model::registry::node::{NO_ADDRESS, NodeId};
 use tokio::time::Instant;
 

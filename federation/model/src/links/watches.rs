@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::paths::ATTACHMENTS_MAX;
-use super::plan::plan;
+use crate::decision::plan::plan;
 use crate::health::{PeerHealth, Reach, WatchTerms};
 use crate::name::ClusterName;
 use crate::name::locality::Proximity;
