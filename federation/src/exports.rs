@@ -20,7 +20,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::exports::ClusterExports;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::service::ServiceSettings;
+use isthmus_model::service::ExportedOptions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -154,7 +154,7 @@ fn compatible_command(
 }
 
 /// Removes the settings that protocol version `spoken` does not support.
-fn strip_unsupported_settings(settings: &mut ServiceSettings, spoken: Option<u32>) {
+fn strip_unsupported_settings(settings: &mut ExportedOptions, spoken: Option<u32>) {
     match spoken {
         Some(STEERING) => {}
         Some(_) => {
@@ -162,16 +162,16 @@ fn strip_unsupported_settings(settings: &mut ServiceSettings, spoken: Option<u32
             settings.has_cluster_name = false;
             settings.instances.clear();
         }
-        None => *settings = ServiceSettings::default(),
+        None => *settings = ExportedOptions::default(),
     }
 }
 
 /// Applies `change` to the settings of a `SetExport` command. Returns `None` if the registry already has the resulting
 /// export.
-fn with_settings(command: Command, record: &ClusterExports, change: impl Fn(&mut ServiceSettings)) -> Option<Command> {
+fn with_settings(command: Command, record: &ClusterExports, change: impl Fn(&mut ExportedOptions)) -> Option<Command> {
     let Command::SetExport { service, mut export } = command else { return Some(command) };
     export.settings.iter_mut().for_each(|settings| change(Arc::make_mut(settings)));
-    export.settings.take_if(|settings| **settings == ServiceSettings::default());
+    export.settings.take_if(|settings| **settings == ExportedOptions::default());
     let is_known = record.get(&service).is_some_and(|known| known.export == export);
     (!is_known).then_some(Command::SetExport { service, export })
 }
@@ -214,7 +214,7 @@ mod tests {
         let record = |export| {
             ClusterExports::unit(service.clone(), Arc::new(RegisteredExport { export, since: Default::default() }))
         };
-        let settings = ServiceSettings { export_to: Some(Arc::default()), ..ServiceSettings::default() };
+        let settings = ExportedOptions { export_to: Some(Arc::default()), ..ExportedOptions::default() };
         let listing = set(Export { settings: Some(settings.into()), ..Export::default() });
         let registered = record(Export::default());
         let outdated = record(Export { terminated: true, ..Export::default() });

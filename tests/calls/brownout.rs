@@ -6,7 +6,7 @@ mod run;
 use std::ops::RangeInclusive;
 
 use isthmus_model::rules::traffic::{OutlierDetection, TrafficPolicy};
-use isthmus_model::service::{ServiceSettings, TrafficClaim};
+use isthmus_model::service::{ExportedOptions, TrafficClaim};
 use run::{AtypicalCall, Fault, Results, Scenario, Side};
 
 use super::network::Network;
@@ -45,7 +45,7 @@ fn with_standby(active: Side) -> Scenario {
     with_claims(active, [TrafficClaim::Priority(1), TrafficClaim::Priority(2)])
 }
 
-fn slow_with_settings(cluster: usize, settings: ServiceSettings) -> Scenario {
+fn slow_with_settings(cluster: usize, settings: ExportedOptions) -> Scenario {
     let mut scenario = near(SLOW);
     scenario.settings[cluster] = settings;
     scenario.measured_from_start()
@@ -140,9 +140,9 @@ scenarios! {
     standby_of_a_site_that_resets_all: Scenario { is_tcp: true, ..with_standby(Side { fault: Fault::Reset, ..FAILS_ALL }) } => good 95, far 0..=100;
     shares: with_claims(SLOW, [TrafficClaim::Share(800), TrafficClaim::Share(200)]).measured_from_start() => good 0, far 12..=28;
     the_far_cluster_is_evacuated: Scenario { evacuated: Some("c1"), ..near(SLOW).measured_from_start() } => good 0, far 0..=0;
-    session_affinity: slow_with_settings(0, ServiceSettings { affinity_secs: Some(600), ..Default::default() }) => good 0, far 0..=0;
-    annotated_elsewhere: slow_with_settings(1, ServiceSettings {
-        annotations: [(ServiceSettings::BROWNOUT_FAILOVER.into(), "false".into())].into(), ..Default::default()
+    session_affinity: slow_with_settings(0, ExportedOptions { affinity_secs: Some(600), ..Default::default() }) => good 0, far 0..=0;
+    annotated_elsewhere: slow_with_settings(1, ExportedOptions {
+        annotations: [(ExportedOptions::BROWNOUT_FAILOVER.into(), "false".into())].into(), ..Default::default()
     }) => good 0, far 0..=0;
     own_outlier_detection: Scenario {
         policy: TrafficPolicy { outliers: OutlierDetection { is_stated: true, ..Default::default() }, ..Default::default() },

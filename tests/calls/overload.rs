@@ -6,7 +6,7 @@ mod run;
 use std::ops::Range;
 use std::time::Duration;
 
-use isthmus_model::service::{ConcurrencyLimit, ServiceSettings, TrafficClaim};
+use isthmus_model::service::{ConcurrencyLimit, ExportedOptions, TrafficClaim};
 use run::{DEADLOCK_SECS, Load, Results, Scenario, Sidecars, Work};
 
 use super::network::Network;
@@ -142,23 +142,23 @@ scenarios! {
 }
 
 /// The callers of `c0` overload its instances, and `c1` is idle.
-fn overflow(settings: [ServiceSettings; 2]) -> Scenario {
+fn overflow(settings: [ExportedOptions; 2]) -> Scenario {
     let [near, far] = settings;
     let loads = [load(0, USUAL_RATE), Load { during: AFTER_FAULT, ..load(0, USUAL_RATE) }];
-    Scenario { settings: [near, far, ServiceSettings::default()], ..scenario([3, 3, 0], loads) }
+    Scenario { settings: [near, far, ExportedOptions::default()], ..scenario([3, 3, 0], loads) }
 }
 
-fn priority(priority: u8) -> ServiceSettings {
-    ServiceSettings { claim: Some(TrafficClaim::Priority(priority)), ..ServiceSettings::default() }
+fn priority(priority: u8) -> ExportedOptions {
+    ExportedOptions { claim: Some(TrafficClaim::Priority(priority)), ..ExportedOptions::default() }
 }
 
-fn without_comparison() -> ServiceSettings {
-    let annotations = [(ServiceSettings::BROWNOUT_FAILOVER.into(), "false".into())].into();
-    ServiceSettings { annotations, ..ServiceSettings::default() }
+fn without_comparison() -> ExportedOptions {
+    let annotations = [(ExportedOptions::BROWNOUT_FAILOVER.into(), "false".into())].into();
+    ExportedOptions { annotations, ..ExportedOptions::default() }
 }
 
-fn with_affinity() -> ServiceSettings {
-    ServiceSettings { affinity_secs: Some(600), ..ServiceSettings::default() }
+fn with_affinity() -> ExportedOptions {
+    ExportedOptions { affinity_secs: Some(600), ..ExportedOptions::default() }
 }
 
 // A refused call goes where there is room, but not to a standby, and not away from its instance if it is sticky.
@@ -221,7 +221,7 @@ scenarios! {
 
 /// `c1` is the active site and `c2` its standby, with one instance each. The callers are in `c0`.
 fn active_site(loads: impl Into<Vec<Load>>) -> Scenario {
-    let settings = [ServiceSettings::default(), priority(1), priority(2)];
+    let settings = [ExportedOptions::default(), priority(1), priority(2)];
     Scenario { workers: 3, settings, measured: 0.0..ACTIVE_SITE_SECS, ..scenario([0, 1, 1], loads) }
 }
 

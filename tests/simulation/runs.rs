@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use isthmus_federation::status::Role;
 use isthmus_model::registry::command::Command;
-use isthmus_model::service::{Export, ServiceSettings};
+use isthmus_model::service::{Export, ExportedOptions};
 use isthmus_settings::registry::Timing;
 use isthmus_tests::wan::{Fault as Lane, Shape};
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ fn a_replica_catches_up_over_a_link_that_is_too_slow_for_a_full_batch() {
         world.found(2).await;
         world.hosts[1].crash(usize::MAX).await;
         let annotations = [("note".to_owned(), "x".repeat(1_000))].into();
-        let settings = Some(ServiceSettings { annotations, ..ServiceSettings::default() }.into());
+        let settings = Some(ExportedOptions { annotations, ..ExportedOptions::default() }.into());
         let export = Export { settings, ..Export::default() };
         for number in 0..200 {
             let service = format!("shop/s{number}").parse().expect("valid");

@@ -22,10 +22,10 @@ pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
 pub use health_check::{CheckKey, HealthCheck, HealthProtocol};
 pub use hosts::{HOSTS_PER_SERVICE_MAX, InstanceHosts};
-pub use options::{ConcurrencyLimit, LocalOptions, ServiceOptions, StandbyConnections, TunnelRules};
+pub use options::{ConcurrencyLimit, EffectiveOptions, LocalOptions, StandbyConnections, TunnelRules};
 use selection::{Labels, VariantId};
 pub use settings::{
-    EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Preference, ServiceSettings, Topology, TrafficClaim,
+    EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, ExportedOptions, OtherPort, Preference, Topology, TrafficClaim,
     TransportProtocol,
 };
 
@@ -177,7 +177,7 @@ pub struct LocalService {
     pub cluster_ips: Arc<[IpAddr]>,
     /// Its other settings; `None` for the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub settings: Option<Arc<ServiceSettings>>,
+    pub settings: Option<Arc<ExportedOptions>>,
     /// Host names of instances, where they have one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hostnames: BTreeMap<IpAddr, Label>,
@@ -297,7 +297,7 @@ pub struct Export {
     pub terminated: bool,
     /// The service's other settings; `None` for the defaults. Since protocol 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub settings: Option<Arc<ServiceSettings>>,
+    pub settings: Option<Arc<ExportedOptions>>,
 }
 
 impl Export {

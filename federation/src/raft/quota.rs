@@ -114,7 +114,7 @@ mod tests {
     use isthmus_model::fixture;
     use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::registry::token::{Grant, Invitation, TokenId};
-    use isthmus_model::service::{Export, ServiceSettings};
+    use isthmus_model::service::{Export, ExportedOptions};
     use isthmus_model::value::digest::Digest;
     use isthmus_model::value::time::UnixMillis;
 
@@ -138,7 +138,7 @@ mod tests {
         let mut registry = founded();
         // As many bytes of labels and annotations as a service can export.
         let texts = (0..4).map(|number| (format!("a{number}"), "x".repeat(4_000))).collect();
-        let settings = ServiceSettings { annotations: texts, ..ServiceSettings::default() };
+        let settings = ExportedOptions { annotations: texts, ..ExportedOptions::default() };
         let export = Export { settings: Some(settings.into()), ..Export::default() };
         let set = |number: usize| Command::SetExport {
             service: format!("shop/s{number}").parse().expect("valid"),

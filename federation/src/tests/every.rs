@@ -12,7 +12,7 @@ use isthmus_model::registry::terms::{MembershipTerms, TermsChange};
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, TokenId};
 use isthmus_model::registry::trust::{RotationPhase, Succession};
 use isthmus_model::registry::vip::VipTable;
-use isthmus_model::service::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, TransportProtocol};
+use isthmus_model::service::{AppProtocol, Export, ExportedOptions, OtherPort, ServicePort, TransportProtocol};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
@@ -183,7 +183,7 @@ pub(super) fn several() -> LogEntry {
 /// An entry with all settings that a service has in protocol 4.
 pub(super) fn settings() -> LogEntry {
     let text = |text: &str| [(text.to_owned(), "yes".to_owned())].into();
-    let settings = ServiceSettings {
+    let settings = ExportedOptions {
         headless: true,
         affinity_secs: Some(10_800),
         is_node_local: true,
@@ -191,7 +191,7 @@ pub(super) fn settings() -> LogEntry {
         other_ports: vec![OtherPort { name: Some(valid("dns")), port: 53, transport: TransportProtocol::Udp }],
         labels: text("team"),
         annotations: text("contact"),
-        ..ServiceSettings::default()
+        ..ExportedOptions::default()
     };
     let export = Export { settings: Some(settings.into()), ..export() };
     let command = Command::SetExport { service: valid("shop/reviews"), export };

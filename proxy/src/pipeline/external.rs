@@ -17,7 +17,7 @@ use isthmus_model::rules::external::{
     ADDRESSES_MAX, ExternalHost, ExternalHosts, ExternalPort, Permission, is_external,
 };
 use isthmus_model::rules::traffic::TrafficPolicy;
-use isthmus_model::service::{AppProtocol, ConcurrencyLimit, Endpoint, LocalOptions, ServiceOptions, ServicePort};
+use isthmus_model::service::{AppProtocol, ConcurrencyLimit, EffectiveOptions, Endpoint, LocalOptions, ServicePort};
 use isthmus_model::view::{Extent, Service};
 
 use super::context::{Error, ServiceDestination};
@@ -180,7 +180,7 @@ impl ExternalCall {
         // Overload protection is for the mesh's own instances. A ServiceEntry has no way to turn it off.
         let local = LocalOptions { concurrency_limit: ConcurrencyLimit::Off, ..LocalOptions::default() };
         let service = Service {
-            options: ServiceOptions { local, ..ServiceOptions::default() },
+            options: EffectiveOptions { local, ..EffectiveOptions::default() },
             ports: vec![port.clone()],
             endpoints: addresses.iter().map(endpoint).collect(),
             traffic: Arc::new(TrafficPolicy {

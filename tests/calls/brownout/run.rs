@@ -9,7 +9,7 @@ use std::time::Duration;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::registry::command::Command;
 use isthmus_model::rules::traffic::TrafficPolicy;
-use isthmus_model::service::ServiceSettings;
+use isthmus_model::service::ExportedOptions;
 use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::{BoundListener, ListenerRole};
 use isthmus_proxy::metrics::ServiceLabels;
@@ -89,7 +89,7 @@ pub(super) struct Scenario {
     /// Whether the near callers use the ClusterIP.
     pub(super) is_local: bool,
     pub(super) fails_over: bool,
-    pub(super) settings: [ServiceSettings; 3],
+    pub(super) settings: [ExportedOptions; 3],
     pub(super) policy: TrafficPolicy,
     pub(super) evacuated: Option<&'static str>,
 }

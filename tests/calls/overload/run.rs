@@ -15,7 +15,7 @@ use http::Request;
 use instance::Instance;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::rules::http::{HttpRoute, Match, Parent, RouteAction, RouteBackend, RouteRule};
-use isthmus_model::service::{ConcurrencyLimit, ServiceSettings};
+use isthmus_model::service::{ConcurrencyLimit, ExportedOptions};
 use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::{BoundListener, ListenerRole};
 use isthmus_proxy::metrics::ServiceLabels;
@@ -109,7 +109,7 @@ pub(super) struct Scenario {
     pub(super) is_tcp: bool,
     pub(super) route_timeout: Option<Duration>,
     pub(super) limit: ConcurrencyLimit,
-    pub(super) settings: [ServiceSettings; 3],
+    pub(super) settings: [ExportedOptions; 3],
 }
 
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::exports::ExportsByCluster;
 use crate::name::{ClusterName, Label};
 use crate::service::{
-    AppProtocol, Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, TransportProtocol,
+    AppProtocol, Export, ExportedOptions, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, TransportProtocol,
 };
 
 /// The service that other clusters see.
@@ -17,7 +17,7 @@ pub struct ImportedService {
     /// The union of the ports whose traffic the federation does not carry.
     pub other_ports: Vec<OtherPort>,
     /// The remaining settings, from the oldest export.
-    pub settings: ServiceSettings,
+    pub settings: ExportedOptions,
 }
 
 impl ImportedService {
@@ -85,7 +85,7 @@ impl ConflictKind {
     ];
 
     fn differs_between(self, one: &Export, other: &Export) -> bool {
-        let defaults = ServiceSettings::default();
+        let defaults = ExportedOptions::default();
         let [a, b] = [one, other].map(|export| export.settings.as_deref().unwrap_or(&defaults));
         // Only HTTP protocols are compared: one cluster's policy may allow requests on a port that is plain TCP
         // elsewhere.
@@ -103,9 +103,9 @@ impl ConflictKind {
             Self::Annotations => {
                 // These annotations are never a conflict: one cluster sets them for all exporters.
                 let shared = [
-                    ServiceSettings::BROWNOUT_FAILOVER,
-                    ServiceSettings::STANDBY_AFTER,
-                    ServiceSettings::KEEP_STANDBY_CONNECTIONS,
+                    ExportedOptions::BROWNOUT_FAILOVER,
+                    ExportedOptions::STANDBY_AFTER,
+                    ExportedOptions::KEEP_STANDBY_CONNECTIONS,
                 ];
                 let [a, b] =
                     [a, b].map(|one| one.annotations.iter().filter(|(name, _)| !shared.contains(&name.as_str())));

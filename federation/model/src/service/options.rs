@@ -1,7 +1,7 @@
 //! The options that a Service's annotations and fields set for data planes.
 //!
 //! An option that applies only to its own cluster is a field of [`LocalOptions`]. One that other clusters must follow
-//! is exported in [`ServiceSettings`], and [`ServiceOptions::resolve`] combines the clusters' values. The code between
+//! is a field of [`ExportedOptions`], and [`EffectiveOptions::resolve`] combines the clusters' values. The code between
 //! the parser and the sidecar copies and compares these structs as a whole.
 
 use std::collections::BTreeSet;
@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LocalService, Preference, ServiceSettings};
+use super::{ExportedOptions, LocalService, Preference};
 
-/// The options of a service in a view.
+/// The options that apply to a service in a view, resolved from the local Service and all exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceOptions {
+pub struct EffectiveOptions {
     /// The options of the local cluster's Service; the defaults if it has none.
     pub local: LocalOptions,
     /// Whether a client stays with an instance (session affinity).
@@ -39,7 +39,7 @@ pub enum StandbyConnections {
     Keep,
 }
 
-impl Default for ServiceOptions {
+impl Default for EffectiveOptions {
     fn default() -> Self {
         Self {
             local: LocalOptions::default(),
@@ -52,19 +52,19 @@ impl Default for ServiceOptions {
     }
 }
 
-impl ServiceOptions {
+impl EffectiveOptions {
     /// Combines the `local` Service with the settings of the `oldest_export` and of `all_exports`.
     pub(crate) fn resolve<'a>(
         local: Option<&'a LocalService>,
-        oldest_export: Option<&'a ServiceSettings>,
-        all_exports: impl Iterator<Item = &'a ServiceSettings>,
+        oldest_export: Option<&'a ExportedOptions>,
+        all_exports: impl Iterator<Item = &'a ExportedOptions>,
     ) -> Self {
         let local_settings = local.and_then(|local| local.settings.as_deref());
         // A cluster without the Service follows the oldest export (KEP-1645).
         let effective_settings = if local.is_some() { local_settings } else { oldest_export };
         let all_settings = Vec::from_iter(all_exports.chain(local_settings));
-        let is_stated = |is_set: fn(&ServiceSettings) -> bool| all_settings.iter().copied().any(is_set);
-        let standby_connections = match is_stated(ServiceSettings::keeps_standby_connections) {
+        let is_stated = |is_set: fn(&ExportedOptions) -> bool| all_settings.iter().copied().any(is_set);
+        let standby_connections = match is_stated(ExportedOptions::keeps_standby_connections) {
             true => StandbyConnections::Keep,
             false => StandbyConnections::End,
         };
@@ -72,8 +72,8 @@ impl ServiceOptions {
         Self {
             local: local.map(|local| local.options.clone()).unwrap_or_default(),
             has_session_affinity: effective_settings.is_some_and(|settings| settings.affinity_secs.is_some()),
-            preference: local_settings.map(ServiceSettings::preference).unwrap_or_default(),
-            has_brownout_failover: !is_stated(ServiceSettings::disables_brownout_failover),
+            preference: local_settings.map(ExportedOptions::preference).unwrap_or_default(),
+            has_brownout_failover: !is_stated(ExportedOptions::disables_brownout_failover),
             standby_connections: is_stated(|settings| settings.claim.is_some()).then_some(standby_connections),
             ..Self::default()
         }

@@ -17,10 +17,10 @@ pub const EXPORTED_LABELS_MAX: usize = 64;
 /// Maximum total size of these labels and annotations, in bytes. Every gateway stores them.
 pub const EXPORTED_LABELS_LEN_MAX: usize = 16 << 10;
 
-/// The settings of a Service. Most Services have the defaults.
+/// The options of a Service that its export carries to other clusters. Most Services have the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ServiceSettings {
+pub struct ExportedOptions {
     /// `clusterIP: None`: the service's name resolves to its instances, not to a virtual address.
     #[serde(skip_serializing_if = "Not::not")]
     pub headless: bool,
@@ -148,7 +148,7 @@ pub enum TransportProtocol {
     Sctp,
 }
 
-impl ServiceSettings {
+impl ExportedOptions {
     /// The Service annotation that disables brownout failover when set to `false`. It reaches other clusters as an
     /// exported annotation, which the registry of every release stores.
     pub const BROWNOUT_FAILOVER: &str = "isthmus.dev/brownout-failover";

@@ -32,7 +32,7 @@ use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{
-    Capacity, ConcurrencyLimit, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, ReportedServer, ServiceOptions,
+    Capacity, ConcurrencyLimit, EffectiveOptions, Endpoint, IDENTITIES_PER_EXPORT_MAX, LocalService, ReportedServer,
     TrafficClaim,
 };
 
@@ -270,13 +270,13 @@ impl ViewSources {
         name: &ServiceName,
         local: Option<&LocalService>,
         offers: Option<&ExportsByCluster>,
-    ) -> ServiceOptions {
+    ) -> EffectiveOptions {
         let oldest_export =
             offers.and_then(ExportsByCluster::oldest).and_then(|offer| offer.export.settings.as_deref());
         let all_exports =
             offers.into_iter().flat_map(ExportsByCluster::values).filter_map(|offer| offer.export.settings.as_deref());
 
-        let mut options = ServiceOptions::resolve(local, oldest_export, all_exports);
+        let mut options = EffectiveOptions::resolve(local, oldest_export, all_exports);
         options.has_brownout_failover &= self.has_brownout_failover;
         options.may_have_standby = self.registry.exports().get(name).is_some_and(|exports| {
             let mut ranks = exports.values().map(|offer| TrafficClaim::rank(offer.export.traffic_claim()));

@@ -8,7 +8,7 @@ use super::{Confinement, RemoteBackend, Service, Steering};
 use crate::name::alias::AliasId;
 use crate::name::{ClusterName, ServiceName};
 use crate::rules::http::ServiceRoutes;
-use crate::service::{Capacity, Endpoint, Preference, ServiceOptions};
+use crate::service::{Capacity, EffectiveOptions, Endpoint, Preference};
 
 /// The instances of a service that a call may reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -194,7 +194,7 @@ impl Service {
     #[must_use]
     pub fn only_in_cluster(&self, cluster: &ClusterName, own: &ClusterName) -> Self {
         let named = NamedCluster::new(&self.name, cluster.clone(), cluster == own, None);
-        let options = ServiceOptions { has_brownout_failover: false, ..self.options.clone() };
+        let options = EffectiveOptions { has_brownout_failover: false, ..self.options.clone() };
         Self { options, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
     }
 
@@ -244,7 +244,7 @@ impl Service {
         Self {
             instance: Some(address),
             confinement: None,
-            options: ServiceOptions {
+            options: EffectiveOptions {
                 has_brownout_failover: false,
                 preference: Preference::None,
                 ..self.options.clone()

@@ -16,8 +16,8 @@ use crate::service::selection::{
     Variant, VariantId, Variants,
 };
 use crate::service::{
-    AppProtocol, Capacity, Endpoint, ExportTo, IDENTITIES_PER_EXPORT_MAX, ReportedServer, ReportedServers,
-    ServiceOptions, ServicePort, TunnelRules,
+    AppProtocol, Capacity, EffectiveOptions, Endpoint, ExportTo, IDENTITIES_PER_EXPORT_MAX, ReportedServer,
+    ReportedServers, ServicePort, TunnelRules,
 };
 
 /// The instances of a headless service.
@@ -115,7 +115,7 @@ pub struct Service {
     /// The instances of other clusters that get a virtual address here. Set only on gateways.
     pub aliased_instances: Arc<[AliasedInstance]>,
     /// Its options. A subset inherits them.
-    pub options: ServiceOptions,
+    pub options: EffectiveOptions,
     /// Set if affinity uses the portable hash, on which callers in all clusters agree. The value is the local cluster's
     /// name, which is a part of its instances' hashes.
     pub portable_affinity: Option<ClusterName>,
@@ -162,7 +162,7 @@ impl Service {
             consumer_traffic: Arc::default(),
             headless: None,
             aliased_instances: Arc::default(),
-            options: ServiceOptions::default(),
+            options: EffectiveOptions::default(),
             portable_affinity: None,
             is_terminating: false,
             alternatives: None,

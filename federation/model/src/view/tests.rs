@@ -29,7 +29,7 @@ use crate::registry::token::{Grant, TokenId};
 use crate::rules::residency::DataResidency;
 use crate::service::selection::Selection;
 use crate::service::{
-    AppProtocol, Endpoint, Export, HealthCheck, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings, TunnelRules,
+    AppProtocol, Endpoint, Export, ExportedOptions, HealthCheck, LocalService, PORTS_PER_SERVICE_MAX, TunnelRules,
 };
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use isthmus_model::service::{
-    ConcurrencyLimit, LocalOptions, Preference, ServiceOptions, StandbyConnections, TunnelRules,
+    ConcurrencyLimit, EffectiveOptions, LocalOptions, Preference, StandbyConnections, TunnelRules,
 };
 
 use crate::control;
@@ -13,8 +13,8 @@ use crate::error::WireError;
 use crate::field;
 
 /// Returns a message in which only the options are set.
-pub(super) fn encode(options: &ServiceOptions) -> control::Service {
-    let ServiceOptions {
+pub(super) fn encode(options: &EffectiveOptions) -> control::Service {
+    let EffectiveOptions {
         local,
         has_session_affinity,
         preference,
@@ -42,8 +42,8 @@ pub(super) fn encode(options: &ServiceOptions) -> control::Service {
     }
 }
 
-pub(super) fn decode(record: &control::Service) -> Result<ServiceOptions, WireError> {
-    Ok(ServiceOptions {
+pub(super) fn decode(record: &control::Service) -> Result<EffectiveOptions, WireError> {
+    Ok(EffectiveOptions {
         local: LocalOptions {
             fails_over: record.fails_over,
             tunnels: decode_tunnel_rules(record)?,
@@ -116,7 +116,7 @@ mod tests {
     use crate::view::{apply, difference};
 
     /// One change away from the default for each option.
-    const CHANGES: &[fn(&mut ServiceOptions)] = &[
+    const CHANGES: &[fn(&mut EffectiveOptions)] = &[
         |options| options.local.fails_over = true,
         |options| options.local.concurrency_limit = ConcurrencyLimit::Fixed(NonZeroU32::MIN),
         |options| options.local.concurrency_limit = ConcurrencyLimit::Off,
@@ -132,12 +132,12 @@ mod tests {
         |options| options.standby_connections = Some(StandbyConnections::Keep),
     ];
 
-    fn tunnel_rules(options: &mut ServiceOptions) -> &mut TunnelRules {
+    fn tunnel_rules(options: &mut EffectiveOptions) -> &mut TunnelRules {
         Arc::make_mut(options.local.tunnels.get_or_insert_default())
     }
 
     /// Returns a gateway's view with one service, which has `options` and one subset.
-    fn gateway_view(options: &ServiceOptions) -> View {
+    fn gateway_view(options: &EffectiveOptions) -> View {
         let members = Members {
             addresses: BTreeSet::new(),
             elsewhere: Vec::new(),
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn change_of_each_option_reaches_a_sidecar() {
-        let defaults = ServiceOptions::default();
+        let defaults = EffectiveOptions::default();
         for change in CHANGES {
             let mut changed = defaults.clone();
             change(&mut changed);
@@ -176,14 +176,14 @@ mod tests {
 
     #[test]
     fn list_of_changes_covers_every_option() {
-        let mut changed = ServiceOptions::default();
+        let mut changed = EffectiveOptions::default();
         for change in CHANGES {
             change(&mut changed);
         }
 
         // Give every option another value than its default, without `..`, so that each needs an entry in `CHANGES`.
         let tunnels = TunnelRules { http_only: BTreeSet::from([80]), is_forward_proxy: true, closes_connections: true };
-        let expected = ServiceOptions {
+        let expected = EffectiveOptions {
             local: LocalOptions {
                 fails_over: true,
                 tunnels: Some(Arc::new(tunnels)),

@@ -18,7 +18,9 @@ use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::rules::traffic::{Affinity, LocalityShare, TrafficPolicy};
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::service::selection::{SidecarGroup, SidecarId, VariantId};
-use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServiceOptions, ServicePort, TrafficClaim};
+use isthmus_model::service::{
+    AppProtocol, Capacity, EffectiveOptions, Endpoint, Preference, ServicePort, TrafficClaim,
+};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
@@ -204,7 +206,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
                 traffic,
                 routes,
                 headless,
-                options: ServiceOptions { has_session_affinity, preference, ..ServiceOptions::default() },
+                options: EffectiveOptions { has_session_affinity, preference, ..EffectiveOptions::default() },
                 portable_affinity: exported_here.then(|| site().cluster),
                 ..Service::new(name)
             };

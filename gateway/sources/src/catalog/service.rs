@@ -14,7 +14,7 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, Labels};
 use isthmus_model::service::{
-    ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalOptions, LocalService, ServicePort, ServiceSettings,
+    ENDPOINTS_PER_SERVICE_MAX, Endpoint, ExportedOptions, LocalOptions, LocalService, ServicePort,
 };
 
 use super::istio::PeerAuthentications;
@@ -139,7 +139,7 @@ impl ServiceObjects<'_> {
     }
 
     /// Returns the service's settings, or `None` if they are the default.
-    fn settings(&self, record: &ServiceRecord, mismatches: &mut Vec<ReferenceError>) -> Option<Arc<ServiceSettings>> {
+    fn settings(&self, record: &ServiceRecord, mismatches: &mut Vec<ReferenceError>) -> Option<Arc<ExportedOptions>> {
         let mut settings = record.settings.clone();
         if let Some((key, export)) = self.export {
             settings.labels = export.labels.clone();
@@ -147,7 +147,7 @@ impl ServiceObjects<'_> {
             if let Err((what, max)) = settings.check_limits()
                 && record.settings.disables_brownout_failover()
             {
-                let name = ServiceSettings::BROWNOUT_FAILOVER;
+                let name = ExportedOptions::BROWNOUT_FAILOVER;
                 let reason =
                     format!("its Service's {name} has no effect, because at most {max} {what} are allowed: remove one");
                 mismatches.push(ReferenceError::new(key.clone(), reason));
@@ -157,7 +157,7 @@ impl ServiceObjects<'_> {
             settings.has_cluster_name = export.has_cluster_name;
             settings.export_to.clone_from(&export.export_to);
         }
-        (settings != ServiceSettings::default()).then(|| Arc::new(settings))
+        (settings != ExportedOptions::default()).then(|| Arc::new(settings))
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use isthmus_model::name::LABEL_LEN_MAX;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
 use isthmus_model::service::{
-    AppProtocol, ConcurrencyLimit, HealthCheck, InstanceHosts, LocalOptions, OtherPort, PORTS_PER_SERVICE_MAX,
-    ServicePort, ServiceSettings, TransportProtocol, TunnelRules,
+    AppProtocol, ConcurrencyLimit, ExportedOptions, HealthCheck, InstanceHosts, LocalOptions, OtherPort,
+    PORTS_PER_SERVICE_MAX, ServicePort, TransportProtocol, TunnelRules,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -53,7 +53,7 @@ pub(crate) struct ServiceRecord {
     /// Its `externalIPs` and the addresses of its load balancer, likewise.
     pub(crate) external_ips: Vec<IpAddr>,
     /// The settings that also apply to the Service's imports in other clusters.
-    pub(crate) settings: ServiceSettings,
+    pub(crate) settings: ExportedOptions,
     /// The options that apply only to this cluster.
     pub(crate) options: LocalOptions,
     /// The pod labels by which other clusters select subsets.
@@ -116,8 +116,8 @@ pub(crate) fn convert(
     settings.other_ports.sort();
     let annotations = service.metadata.annotations.as_ref();
     let fails_over = fails_over(annotations, warnings);
-    if bool_annotation(annotations, ServiceSettings::BROWNOUT_FAILOVER, warnings) == Some(false) {
-        settings.annotations.insert(ServiceSettings::BROWNOUT_FAILOVER.to_owned(), false.to_string());
+    if bool_annotation(annotations, ExportedOptions::BROWNOUT_FAILOVER, warnings) == Some(false) {
+        settings.annotations.insert(ExportedOptions::BROWNOUT_FAILOVER.to_owned(), false.to_string());
     }
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
@@ -272,7 +272,7 @@ fn subset_labels(annotations: Option<&BTreeMap<String, String>>, warnings: &mut 
 }
 
 /// Returns the settings that other clusters see besides the Service's ports.
-fn settings(spec: &ServiceSpec) -> ServiceSettings {
+fn settings(spec: &ServiceSpec) -> ExportedOptions {
     // The API server's own default.
     const AFFINITY_SECS: u32 = 10_800;
     let affinity = || {
@@ -280,12 +280,12 @@ fn settings(spec: &ServiceSpec) -> ServiceSettings {
         u32::try_from(seconds).ok()
     };
     let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
-    ServiceSettings {
+    ExportedOptions {
         headless: spec.cluster_ip.as_deref() == Some("None"),
         affinity_secs: has_affinity.then(|| affinity().unwrap_or(AFFINITY_SECS)),
         is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         traffic_distribution: spec.traffic_distribution.clone().filter(|name| name.len() <= LABEL_LEN_MAX),
-        ..ServiceSettings::default()
+        ..ExportedOptions::default()
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isthmus_model::service::{EXPORT_TO_MAX, ExportTo, ServiceSettings, TrafficClaim};
+use isthmus_model::service::{EXPORT_TO_MAX, ExportTo, ExportedOptions, TrafficClaim};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -82,15 +82,15 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
     });
     let callers = own.get(EXPORT_TO_ANNOTATION).map(|value| read_export_to(value, warnings));
-    let standby_after = text(ServiceSettings::STANDBY_AFTER).and_then(|text| read_standby_after(&text, warnings));
-    let keeps = text(ServiceSettings::KEEP_STANDBY_CONNECTIONS).and_then(|text| read_keep_connections(&text, warnings));
+    let standby_after = text(ExportedOptions::STANDBY_AFTER).and_then(|text| read_standby_after(&text, warnings));
+    let keeps = text(ExportedOptions::KEEP_STANDBY_CONNECTIONS).and_then(|text| read_keep_connections(&text, warnings));
     let annotations = standby_after.into_iter().chain(keeps).collect();
     let steering = ExportRecord { annotations, claim, has_cluster_name, ..callers.unwrap_or_default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
     let mut annotations = texts("exportedAnnotations", exported_annotations, warnings);
     annotations.extend(steering.annotations.clone());
-    let settings = ServiceSettings { labels, annotations, ..ServiceSettings::default() };
+    let settings = ExportedOptions { labels, annotations, ..ExportedOptions::default() };
     if let Err((what, max)) = settings.check_limits() {
         let reason = format!("the exported labels and annotations are not used: {max} {what} are allowed");
         warnings.push(FieldError::about("spec", reason));
@@ -104,11 +104,11 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
 fn read_standby_after(text: &str, warnings: &mut Vec<FieldError>) -> Option<(String, String)> {
     const FIELD: &str = "standby-after";
     match unbounded_duration(FIELD, text.trim()) {
-        Ok(after) if ServiceSettings::STANDBY_AFTER_RANGE.contains(&after) => {
-            Some((ServiceSettings::STANDBY_AFTER.to_owned(), format!("{}ms", after.as_millis())))
+        Ok(after) if ExportedOptions::STANDBY_AFTER_RANGE.contains(&after) => {
+            Some((ExportedOptions::STANDBY_AFTER.to_owned(), format!("{}ms", after.as_millis())))
         }
         _ => {
-            let (least, most) = ServiceSettings::STANDBY_AFTER_RANGE.into_inner();
+            let (least, most) = ExportedOptions::STANDBY_AFTER_RANGE.into_inner();
             let reason = format!("{FIELD}: {text:?} is not used: write a duration from {least:?} to {most:?}");
             warnings.push(FieldError { path: vec!["standby_after".to_owned()], ..FieldError::about(FIELD, reason) });
             None
@@ -118,7 +118,7 @@ fn read_standby_after(text: &str, warnings: &mut Vec<FieldError>) -> Option<(Str
 
 /// Reads whether connections stay at a standby, and returns that as an exported annotation.
 fn read_keep_connections(text: &str, warnings: &mut Vec<FieldError>) -> Option<(String, String)> {
-    const NAME: &str = ServiceSettings::KEEP_STANDBY_CONNECTIONS;
+    const NAME: &str = ExportedOptions::KEEP_STANDBY_CONNECTIONS;
     let Ok(keeps) = text.parse::<bool>() else {
         warnings
             .push(FieldError::about(NAME, format!("{NAME}: {text:?} is not supported: write \"true\" or \"false\"")));
@@ -198,12 +198,12 @@ mod tests {
     fn standby_delay_is_exported_and_an_invalid_one_keeps_the_priority() {
         for (text, millis) in [("10s", Some(10_000)), (" 1.5s", Some(1_500)), ("10", None), ("0s", None), ("2m", None)]
         {
-            let annotations = json!({PRIORITY_ANNOTATION: "1", ServiceSettings::STANDBY_AFTER: text});
+            let annotations = json!({PRIORITY_ANNOTATION: "1", ExportedOptions::STANDBY_AFTER: text});
             let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
             let mut warnings = Vec::new();
             let record =
                 convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut warnings).expect("valid");
-            let settings = ServiceSettings { annotations: record.annotations, ..ServiceSettings::default() };
+            let settings = ExportedOptions { annotations: record.annotations, ..ExportedOptions::default() };
             assert_eq!(settings.standby_after().map(|after| after.as_millis()), millis, "{text}");
             assert_eq!(warnings.is_empty(), millis.is_some(), "{text}");
             assert_eq!(record.claim, Some(TrafficClaim::Priority(1)));
@@ -213,12 +213,12 @@ mod tests {
     #[test]
     fn wish_to_keep_standby_connections_is_exported() {
         for (text, keeps, is_valid) in [("true", true, true), ("false", false, true), ("yes", false, false)] {
-            let annotations = json!({ServiceSettings::KEEP_STANDBY_CONNECTIONS: text});
+            let annotations = json!({ExportedOptions::KEEP_STANDBY_CONNECTIONS: text});
             let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
             let mut warnings = Vec::new();
             let record =
                 convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut warnings).expect("valid");
-            let settings = ServiceSettings { annotations: record.annotations, ..ServiceSettings::default() };
+            let settings = ExportedOptions { annotations: record.annotations, ..ExportedOptions::default() };
             assert_eq!((settings.keeps_standby_connections(), warnings.is_empty()), (keeps, is_valid), "{text}");
         }
     }

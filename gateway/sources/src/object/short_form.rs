@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::service::{ConcurrencyLimit, InstanceHosts, ServiceSettings};
+use isthmus_model::service::{ConcurrencyLimit, ExportedOptions, InstanceHosts};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -120,7 +120,7 @@ impl Brief {
             service["metadata"]["annotations"][CLOSE_CONNECTIONS_ANNOTATION] = "true".into();
         }
         if !self.brownout_failover {
-            service["metadata"]["annotations"][ServiceSettings::BROWNOUT_FAILOVER] = "false".into();
+            service["metadata"]["annotations"][ExportedOptions::BROWNOUT_FAILOVER] = "false".into();
         }
         if let Some(limit) = self.concurrency_limit {
             let text = limit.as_str().map_or_else(|| limit.to_string(), str::to_owned);
@@ -156,8 +156,8 @@ impl Brief {
         let stated = [
             (SHARE_ANNOTATION, self.share),
             (PRIORITY_ANNOTATION, self.priority),
-            (ServiceSettings::STANDBY_AFTER, self.standby_after),
-            (ServiceSettings::KEEP_STANDBY_CONNECTIONS, self.keep_standby_connections.map(Value::from)),
+            (ExportedOptions::STANDBY_AFTER, self.standby_after),
+            (ExportedOptions::KEEP_STANDBY_CONNECTIONS, self.keep_standby_connections.map(Value::from)),
             (CLUSTER_NAME_ANNOTATION, self.cluster_name.map(Value::from)),
             (EXPORT_TO_ANNOTATION, self.export_to),
         ];

@@ -8,7 +8,7 @@ use isthmus_config::kube::{MANAGER, NAMESPACE};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::registry::import::ImportedService;
-use isthmus_model::service::{AppProtocol, ServicePort, ServiceSettings};
+use isthmus_model::service::{AppProtocol, ExportedOptions, ServicePort};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::AliasedInstance;
 use isthmus_sources::{
@@ -147,7 +147,7 @@ impl GatewaySlice<'_> {
 }
 
 /// Sets the session affinity, which keeps a client at one gateway or instance.
-fn add_affinity(spec: &mut Value, settings: &ServiceSettings) {
+fn add_affinity(spec: &mut Value, settings: &ExportedOptions) {
     let affinity = settings.affinity_secs;
     spec["sessionAffinity"] = json!(if affinity.is_some() { "ClientIP" } else { "None" });
     if let Some(seconds) = affinity {

@@ -5,7 +5,7 @@ use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarGroups, SidecarId};
-use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServiceOptions, ServicePort, Topology};
+use isthmus_model::service::{AppProtocol, Capacity, EffectiveOptions, Endpoint, ServicePort, Topology};
 use isthmus_model::view::{Coverage, GatewayEndpoint, RemoteBackend, RemoteCluster, Service, Site};
 use prometheus_client::registry::Registry;
 
@@ -135,7 +135,7 @@ fn sticky_service() -> Arc<Service> {
     };
     Arc::new(Service {
         remotes: vec![export(1), export(2)],
-        options: ServiceOptions { has_session_affinity: true, ..ServiceOptions::default() },
+        options: EffectiveOptions { has_session_affinity: true, ..EffectiveOptions::default() },
         portable_affinity: Some("own".parse().expect("valid")),
         ..Service::clone(&service(0))
     })

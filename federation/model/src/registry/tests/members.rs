@@ -10,7 +10,7 @@ use crate::registry::terms::TermsChange;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Untrusted};
 use crate::registry::token::Invitation;
 use crate::registry::trust::Succession;
-use crate::service::{ClusterTrust, ServiceSettings};
+use crate::service::{ClusterTrust, ExportedOptions};
 
 fn regional_grant(role: ClusterRole) -> Grant {
     Grant::Join(Invitation {
@@ -180,7 +180,7 @@ fn removal_region_demotion_and_drain_end_are_merged_after_takeover() {
 #[test]
 fn restricted_export_cannot_substitute_for_unrestricted_export() {
     let mut fed = Federated::with_two_keepers();
-    let settings = ServiceSettings { export_to: Some(Default::default()), ..Default::default() };
+    let settings = ExportedOptions { export_to: Some(Default::default()), ..Default::default() };
     fed.changes("us-east", set("shop/web", export([80])));
     fed.changes("us-west", set("shop/web", Export { settings: Some(settings.into()), ..export([80]) }));
     let count =

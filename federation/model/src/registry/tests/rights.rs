@@ -18,7 +18,7 @@ use crate::rules::authorization::{
 };
 use crate::rules::pattern::Pattern;
 use crate::rules::tenancy::{TrustedForwarders, TrustedSet};
-use crate::service::{ExportTo, LocalService, ServiceSettings};
+use crate::service::{ExportTo, ExportedOptions, LocalService};
 use crate::view::{Site, View, ViewSources};
 
 /// The roles, each with its letter in the expected results. `s` is an untrusted cluster that has chosen its own name.
@@ -263,7 +263,7 @@ fn is_allowed(mut fed: Federated, deed: &MemberAction) -> bool {
                 .map(|list| ExportTo(list.split_whitespace().map(|one| one.parse().expect("valid")).collect()).into());
             let local = LocalService {
                 exported: true,
-                settings: Some(ServiceSettings { export_to, ..Default::default() }.into()),
+                settings: Some(ExportedOptions { export_to, ..Default::default() }.into()),
                 ..Default::default()
             };
             fed.changes("us-east", set("shop/reviews", local.to_export()));

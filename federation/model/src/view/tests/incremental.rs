@@ -10,7 +10,7 @@ use crate::rules::selector::Selector;
 use crate::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use crate::rules::{RouteKind, RouteName};
 use crate::service::selection::SidecarGroup;
-use crate::service::{ServiceSettings, TrafficClaim};
+use crate::service::{ExportedOptions, TrafficClaim};
 
 const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.
@@ -45,12 +45,12 @@ fn name(number: u8) -> ServiceName {
 
 /// Returns the settings of service `number`, which are the same in every cluster. Some services are headless, and some
 /// have a share.
-fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
+fn settings(number: u8) -> Option<Arc<ExportedOptions>> {
     let headless = number.is_multiple_of(3);
     let has_cluster_name = number.is_multiple_of(5);
     let claim = number.is_multiple_of(4).then_some(TrafficClaim::Share(300));
-    let settings = ServiceSettings { headless, claim, has_cluster_name, ..ServiceSettings::default() };
-    (settings != ServiceSettings::default()).then(|| Arc::new(settings))
+    let settings = ExportedOptions { headless, claim, has_cluster_name, ..ExportedOptions::default() };
+    (settings != ExportedOptions::default()).then(|| Arc::new(settings))
 }
 
 /// An instance at an address that the local cluster may use too.

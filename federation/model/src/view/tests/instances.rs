@@ -7,7 +7,7 @@ use crate::catalog::{Import, Imports};
 fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
     let mut world = World::new();
     let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
-    let settings = Some(Arc::new(ServiceSettings { headless: true, ..ServiceSettings::default() }));
+    let settings = Some(Arc::new(ExportedOptions { headless: true, ..ExportedOptions::default() }));
     world.export("us-west", "shop/db", Export { settings, ..http() });
     world.hears(west, Reach::Up, "shop/db", 2, 2);
     let instance = |number: u8| NamedInstance {
@@ -52,7 +52,7 @@ fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     let db = service("shop/db");
     let hostname = "db-0";
     let instances = [hostname.parse().expect("a label")].into();
-    let settings = Some(Arc::new(ServiceSettings { headless: true, instances, ..ServiceSettings::default() }));
+    let settings = Some(Arc::new(ExportedOptions { headless: true, instances, ..ExportedOptions::default() }));
     world.export("us-west", "shop/db", Export { settings, ..http() });
     world.hears(west, Reach::Up, "shop/db", 1, 1);
     world.runs("shop/reviews", false, &[endpoint(31)]);
@@ -94,7 +94,7 @@ fn unnamed_remote_pod_keeps_its_real_address_unless_in_the_vip_range() {
     let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     let db = service("shop/db");
     let instances = ["db-0".parse().expect("a label")].into();
-    let settings = Some(Arc::new(ServiceSettings { headless: true, instances, ..ServiceSettings::default() }));
+    let settings = Some(Arc::new(ExportedOptions { headless: true, instances, ..ExportedOptions::default() }));
     world.export("us-west", "shop/db", Export { settings, ..http() });
     world.hears(west, Reach::Up, "shop/db", 2, 2);
     let real = IpAddr::from([127, 0, 11, 30]);

@@ -31,7 +31,7 @@ fn rule(name: &str, regions: &[&str], clusters: &[&str]) -> ResidencyRule {
 }
 
 fn claiming(claim: TrafficClaim) -> Export {
-    let settings = ServiceSettings { claim: Some(claim), has_cluster_name: true, ..ServiceSettings::default() };
+    let settings = ExportedOptions { claim: Some(claim), has_cluster_name: true, ..ExportedOptions::default() };
     Export { settings: Some(Arc::new(settings)), ..http() }
 }
 
@@ -163,7 +163,7 @@ fn pods_of_an_excluded_cluster_have_neither_a_name_nor_an_address() {
     let mut world = World::confined();
     let hostname: Label = "db-0".parse().expect("a label");
     let settings =
-        ServiceSettings { headless: true, instances: [hostname.clone()].into(), ..ServiceSettings::default() };
+        ExportedOptions { headless: true, instances: [hostname.clone()].into(), ..ExportedOptions::default() };
     for (name, node, host) in [("near", NEAR, 30), ("far", FAR, 31)] {
         world.export(name, "pay/db", Export { settings: Some(Arc::new(settings.clone())), ..http() });
         world.hears(node, Reach::Up, "pay/db", 1, 1);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use isthmus_api::{Calls, Endpoints, Services, Status, TrafficReport};
 use isthmus_model::name::ServiceName;
-use isthmus_model::service::{ServiceSettings, TrafficClaim};
+use isthmus_model::service::{ExportedOptions, TrafficClaim};
 
 use super::{CheckFinding, Installation, warning_finding};
 use crate::CliError;
@@ -61,7 +61,7 @@ fn finding(service: &ServiceName, calls: &[Calls], cluster: &str) -> CheckFindin
     );
     let remedy = format!(
         "if its clients do not connect again, annotate an export with {}=true after the upgrade",
-        ServiceSettings::KEEP_STANDBY_CONNECTIONS
+        ExportedOptions::KEEP_STANDBY_CONNECTIONS
     );
     warning_finding(printable(&what), remedy.as_str())
 }

@@ -229,7 +229,7 @@ fn headless_claims(catalog: &LocalCatalog) -> impl Iterator<Item = api::Problem>
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::service::{LocalService, ServiceSettings};
+    use isthmus_model::service::{ExportedOptions, LocalService};
     use isthmus_model::value::map::OrdMap;
 
     use super::*;
@@ -238,7 +238,7 @@ mod tests {
     fn priority_of_a_headless_service_is_reported() {
         let priority = Some(TrafficClaim::Priority(2));
         for (headless, claim, expected) in [(true, priority, 1), (true, None, 0), (false, priority, 0)] {
-            let settings = ServiceSettings { headless, claim, ..ServiceSettings::default() };
+            let settings = ExportedOptions { headless, claim, ..ExportedOptions::default() };
             let service = LocalService { settings: Some(settings.into()), ..LocalService::default() };
             let services = OrdMap::unit("shop/db".parse().expect("valid"), service);
             assert_eq!(headless_claims(&LocalCatalog { services, ..LocalCatalog::default() }).count(), expected);

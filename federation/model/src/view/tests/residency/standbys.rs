@@ -10,7 +10,7 @@ use crate::service::ExportTo;
 /// Returns an export with `claim` that only `near` may call.
 fn hidden(claim: TrafficClaim) -> Export {
     let export_to = Some(Arc::new(ExportTo(BTreeSet::from(["near".parse().expect("a pattern")]))));
-    let settings = ServiceSettings { claim: Some(claim), export_to, ..ServiceSettings::default() };
+    let settings = ExportedOptions { claim: Some(claim), export_to, ..ExportedOptions::default() };
     Export { settings: Some(Arc::new(settings)), ..http() }
 }
 
