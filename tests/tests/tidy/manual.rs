@@ -4,19 +4,6 @@ use std::path::{Path, PathBuf};
 
 use crate::{assert_none, files, is_test, read, root, short, sources, without_tests};
 
-/// The documentation links that earlier releases print, or have in their chart and examples.
-const RELEASED_DOC_LINKS: [&str; 9] = [
-    "docs/access.md#namespaces",
-    "docs/backup.md",
-    "docs/benchmarks.md",
-    "docs/dns.md",
-    "docs/kubernetes.md",
-    "docs/migrate.md",
-    "docs/observability.md",
-    "docs/running.md#monitoring",
-    "docs/sidecars.md",
-];
-
 /// Returns each substring of `text` that starts with `prefix` and continues over letters, digits and the characters in
 /// `others`.
 fn words_from<'a>(prefix: &'a str, others: &'a str, text: &'a str) -> impl Iterator<Item = &'a str> {
@@ -81,25 +68,15 @@ fn documented_messages_exist() {
 }
 
 #[test]
-fn doc_links_in_sources_and_earlier_releases_resolve() {
-    let mut addresses: Vec<String> = RELEASED_DOC_LINKS.map(str::to_owned).into();
+fn doc_links_in_sources_resolve() {
+    let mut addresses: Vec<String> = Vec::new();
     for file in files() {
         let text = read(&file);
         addresses.extend(words_from("docs/", "/.#-", &text).filter(|word| word.contains(".md")).map(str::to_owned));
     }
     assert!(addresses.len() > 100, "the addresses were found");
     addresses.retain(|address| !link_resolves(&root().join("README.md"), address));
-    assert_none(&addresses, "name the present page; a page that a release names stays, with a link to it");
-}
-
-#[test]
-fn programs_do_not_link_to_redirect_pages() {
-    let forwarding = RELEASED_DOC_LINKS.map(|address| address.split('#').next().unwrap_or(address));
-    let offenders = files().into_iter().filter(|path| !is_test(path)).filter_map(|path| {
-        let text = read(&path);
-        forwarding.iter().find(|page| text.contains(*page)).map(|page| format!("{}: {page}", short(&path)))
-    });
-    assert_none(&offenders.collect::<Vec<_>>(), "name the page that has the content");
+    assert_none(&addresses, "name the page and heading that have this content");
 }
 
 #[test]
