@@ -4,6 +4,11 @@ use std::path::{Path, PathBuf};
 
 use crate::{assert_none, files, is_test, read, root, short, sources, without_tests};
 
+/// The minor versions before the last release.
+const EARLIER_RELEASES: [&str; 4] = ["0.1", "0.2", "0.3", "0.4"];
+/// The pages that may name them.
+const UPGRADE_NOTES: [&str; 3] = ["CHANGELOG.md", "docs/reference/versions.md", "docs/how-to/upgrade.md"];
+
 /// Returns each substring of `text` that starts with `prefix` and continues over letters, digits and the characters in
 /// `others`.
 fn words_from<'a>(prefix: &'a str, others: &'a str, text: &'a str) -> impl Iterator<Item = &'a str> {
@@ -110,6 +115,36 @@ fn release_file_names_in_docs_have_the_current_version() {
         files.into_iter().flatten().filter(is_other).map(|word| format!("{}: {word}", short(&page))).collect::<Vec<_>>()
     });
     assert_none(&offenders.collect::<Vec<_>>(), "write the present version");
+}
+
+/// Whether `text` has an earlier release as a whole word. Isthmus has had no patch release, so a patch level other than
+/// `0` or `x` marks another project's version.
+fn names_earlier_release(text: &str) -> bool {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
+    let mut versions = words.filter_map(|word| word.trim_end_matches('.').rsplit_once('.'));
+    versions.any(|(minor, patch)| EARLIER_RELEASES.contains(&minor) && ["0", "x"].contains(&patch))
+}
+
+#[test]
+fn pages_and_comments_name_no_earlier_release() {
+    let mut offenders = Vec::new();
+    for path in files() {
+        let name = short(&path);
+        let is_page = name.ends_with(".md");
+        let is_code = name.ends_with(".rs") || name.ends_with(".proto");
+        let is_exempt = UPGRADE_NOTES.contains(&name.as_str()) || name.contains("fixture");
+        if is_exempt || !(is_page || is_code) {
+            continue;
+        }
+
+        for (index, line) in read(&path).lines().enumerate() {
+            let prose = if is_page { line } else { line.split_once("//").map_or("", |(_, comment)| comment) };
+            if names_earlier_release(prose) {
+                offenders.push(format!("{name}:{}", index + 1));
+            }
+        }
+    }
+    assert_none(&offenders, "describe today's behavior or the stored form, and leave versions to the changelog");
 }
 
 #[test]
