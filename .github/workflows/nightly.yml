@@ -29,7 +29,7 @@ jobs:
       RECIPE: ${{ matrix.recipe }}
     steps:
       # Earlier releases are built from the history.
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/prepare
         with: {cache: "${{ matrix.recipe }}"}
@@ -46,7 +46,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: docker build --file deploy/Dockerfile --tag isthmus .
       - run: docker run --rm isthmus demo --check

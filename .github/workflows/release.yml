@@ -1,4 +1,4 @@
-# Builds and publishes the release of a tag such as v0.3.0: the image and the chart in the owner's registry, and all files on the release's page.
+# Builds and publishes the release of a tag vVERSION: the image and the chart in the owner's registry, and all files on the release's page.
 name: release
 
 on:
@@ -23,7 +23,7 @@ jobs:
     defaults:
       run: {shell: bash}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - name: Compare the tag with the version
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
@@ -59,7 +59,7 @@ jobs:
       ARCHITECTURE: ${{ matrix.architecture }}
       TRIPLE: ${{ matrix.architecture }}-apple-darwin
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - uses: actions/download-artifact@v8
         with: {name: publish, path: publish}

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v3
         with: {init-shell: none}
@@ -26,7 +26,7 @@ jobs:
       - run: SITE_PATH="${SITE_PATH:-/${GITHUB_REPOSITORY#*/}/}" deploy/site/build
         env:
           SITE_PATH: ${{ vars.SITE_PATH }}
-      - uses: actions/upload-pages-artifact@v4
+      - uses: actions/upload-pages-artifact@v5
         with: {path: target/site}
 
   publish:

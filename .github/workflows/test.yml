@@ -32,7 +32,7 @@ jobs:
       ISTHMUS_TEST_MAY_LACK: Kubernetes|Bookinfo|sample manifests
       ADVISORY_DB: /tmp/advisory-db
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - uses: ./.github/actions/prepare
         with: {cache: verify}
@@ -44,10 +44,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - uses: actions/cache@v5
+      - uses: actions/cache@v6
         with:
           key: kind-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/config.toml') }}
           path: |

@@ -23,7 +23,7 @@ runs:
     - uses: mamba-org/setup-micromamba@v3
       with: {init-shell: none}
     # Cargo compiles the workspace's own crates again, because the checkout is newer than the cache.
-    - uses: actions/cache@v5
+    - uses: actions/cache@v6
       with:
         key: ${{ inputs.cache }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/config.toml') }}
         path: |
