@@ -20,6 +20,8 @@ runs:
       # A runner promises only 14 GB. The job mounts the runner's SDK for Android here.
       shell: bash
       run: find /unused -mindepth 1 -delete
+    - uses: actions/setup-node@v7
+      with: {node-version-file: .node-version}
     - uses: mamba-org/setup-micromamba@v3
       with: {init-shell: none}
     # Cargo compiles the workspace's own crates again, because the checkout is newer than the cache.
