@@ -35,7 +35,7 @@ verify:
 kubernetes:
     .ci/run --kubernetes
 
-# The commands, state and gateways of earlier releases, which it builds from git once; `just compatibility 73fdee7` checks one
+# The commands, metrics and peers of the last release, and the state of all, which it builds from git once; with commits, only those releases
 compatibility *COMMITS:
     tests/compatibility/run {{COMMITS}}
 

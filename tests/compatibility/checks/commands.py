@@ -1,4 +1,4 @@
-"""Every command and flag in the help of a release is still accepted. Today's help need not show it."""
+"""Every command and flag in the help of the last release is still accepted. Today's help need not show it."""
 
 import re
 import subprocess
@@ -15,7 +15,7 @@ Spelling = tuple[str, ...]
 FLAG = re.compile(r"^ {2,}(?:-\w, )?(--[\w-]+)", re.MULTILINE)
 # A heading such as `Commands:` or `Get started:`, and the indented lines below it.
 SECTION = re.compile(r"^(?!Examples|Options|Arguments)[A-Z][a-z ]+:\n((?:  .*\n|\n)+)", re.MULTILINE)
-COMMAND = re.compile(r"^  (\w[\w-]*)  (?! *Former spelling)", re.MULTILINE)
+COMMAND = re.compile(r"^  (\w[\w-]*)  ", re.MULTILINE)
 
 
 def show_help(program: Path, words: list[str]) -> subprocess.CompletedProcess[str]:

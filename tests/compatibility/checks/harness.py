@@ -1,11 +1,12 @@
 """Finds the programs of a build, runs its demo, and calls the demo's services from outside."""
 
 import json
+import os
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -17,12 +18,14 @@ POLL_INTERVAL_SECS = 0.2
 # The loopback addresses of the demos, clear of those of a demo that a user may have running.
 ADDRESS_BLOCK = 100
 LOG_TAIL_CHARS = 2000
+# Calls must go on working after their first success.
+CONFIRMATIONS = 5
 
 Outcome = TypeVar("Outcome")
 
 
 class CheckFailed(Exception):
-    """Its message says what an earlier release offered and this build does not."""
+    """Its message says which promise to the users of a release this build breaks."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,16 @@ class Build:
     @property
     def isthmus(self) -> Path:
         return self.directory / "isthmus"
+
+    @property
+    def proxy(self) -> Path:
+        return self.directory / "isthmus-proxy"
+
+
+@dataclass(frozen=True)
+class DemoSidecar:
+    config: Path
+    pid: int
 
 
 @dataclass(frozen=True)
@@ -46,6 +59,7 @@ class DemoCluster:
     metrics: str
     gateway_proxy: str
     sidecar_proxy: str
+    sidecars: tuple[DemoSidecar, ...]
 
 
 def wait_for(attempt: Callable[[], Outcome]) -> Outcome:
@@ -96,15 +110,53 @@ def demo(build: Build, state: Path) -> Iterator[list[DemoCluster]]:
 
 def parse_cluster(entry: dict[str, Any]) -> DemoCluster:
     host = entry["egress"].rpartition(":")[0]
+    config = Path(entry["config"])
+    sidecars = tuple(
+        DemoSidecar(config.parent / "sidecars" / f"{workload['service']}.yaml", workload["sidecar_pid"])
+        for workload in entry["workloads"]
+    )
+
     return DemoCluster(
         name=entry["name"],
-        config=Path(entry["config"]),
+        config=config,
         admin_socket=entry["admin_socket"],
         gateway_pid=entry["gateway_pid"],
         metrics=f"{host}:15020",
         gateway_proxy=entry["egress"],
         sidecar_proxy=entry["workloads"][0]["outbound"],
+        sidecars=sidecars,
     )
+
+
+def require_ended(pid: int) -> None:
+    # The process stays as a zombie, without a command line, until the demo collects it.
+    with suppress(FileNotFoundError, ProcessLookupError):
+        if Path(f"/proc/{pid}/cmdline").read_bytes():
+            raise CheckFailed(f"the process {pid} of the demo does not end")
+
+
+def stop(pid: int) -> None:
+    """Stops a process of a demo. The demo does not start it again."""
+    os.kill(pid, signal.SIGTERM)
+    wait_for(lambda: require_ended(pid))
+
+
+@contextmanager
+def replaced_gateway(cluster: DemoCluster, build: Build) -> Iterator[Path]:
+    """Runs the build's gateway in place of the demo's, and yields the path of its log."""
+    stop(cluster.gateway_pid)
+    log = cluster.config.with_suffix(".log")
+    with running([build.isthmus, "gateway", "--config", cluster.config], log):
+        yield log
+
+
+@contextmanager
+def replaced_sidecar(sidecar: DemoSidecar, build: Build) -> Iterator[Path]:
+    """Runs the build's sidecar in place of the demo's, and yields the path of its log."""
+    stop(sidecar.pid)
+    log = sidecar.config.with_suffix(".log")
+    with running([build.proxy, "--config", sidecar.config], log):
+        yield log
 
 
 def ask(build: Build, cluster: DemoCluster, *arguments: str) -> str:
@@ -139,3 +191,15 @@ def call_all_services(clusters: list[DemoCluster]) -> None:
         for proxy in (cluster.gateway_proxy, cluster.sidecar_proxy):
             for service in ("reviews", "details"):
                 get(proxy, f"http://{service}.shop.svc.clusterset.local:9080/")
+
+
+def write_everywhere(build: Build, clusters: list[DemoCluster]) -> None:
+    for cluster in clusters:
+        ask(build, cluster, "token", "create", "--cluster", cluster.name, "--ttl", "1m")
+
+
+def require_writes_and_calls(build: Build, clusters: list[DemoCluster]) -> None:
+    wait_for(lambda: write_everywhere(build, clusters))
+    wait_for(lambda: call_all_services(clusters))
+    for _ in range(CONFIRMATIONS):
+        call_all_services(clusters)

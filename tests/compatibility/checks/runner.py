@@ -3,9 +3,11 @@
 import os
 import subprocess
 from argparse import ArgumentParser
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from . import commands, peers, state
+from . import commands, metrics, peers, refusal, state
 from .harness import Build, CheckFailed
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -28,22 +30,32 @@ def present_build() -> Build:
     return Build("this build", REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "debug")
 
 
+def release_build(commit: str) -> Build:
+    return Build(commit, Path(released(commit)[0]))
+
+
+def checks_for(commit: str, commits: list[str]) -> dict[str, Callable[[Build, Build], str]]:
+    """Stored state opens from every release. All else is promised only for the last one."""
+    if commit == commits[-1]:
+        return {"state": state.check, "commands": commands.check, "metrics": metrics.check, "peers": peers.check}
+    if commit == commits[-2]:
+        return {"state": state.check, "refusal": partial(refusal.check, last=release_build(commits[-1]))}
+    return {"state": state.check}
+
+
 def main() -> int:
     commits = released("--list")
     parser = ArgumentParser(description="Checks this build against earlier releases.")
     parser.add_argument("commits", nargs="*", metavar="COMMIT", help=f"by default all: {' '.join(commits)}")
     selected = parser.parse_args().commits or commits
+    if unknown := [commit for commit in selected if commit not in commits]:
+        parser.error(f"docs/reference/versions.md has no release {unknown[0]}: choose from {' '.join(commits)}")
     present = present_build()
 
     failures = 0
     for commit in selected:
-        release = Build(commit, Path(released(commit)[0]))
-        checks = {"commands": commands.check, "state": state.check}
-        # A version promises to work only beside the previous one.
-        if commit == commits[-1]:
-            checks["peers"] = peers.check
-
-        for name, check in checks.items():
+        release = release_build(commit)
+        for name, check in checks_for(commit, commits).items():
             try:
                 print(f"{commit} {name}: {check(release, present)}", flush=True)
             except CheckFailed as failure:

@@ -1,19 +1,29 @@
-"""The state, configuration and manifests of a release's demo open whole, and its metrics keep their names."""
+"""The state, configuration and manifests of any release's demo open whole."""
 
 import json
-import re
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from .harness import Build, CheckFailed, DemoCluster, ask, call_all_services, demo, get, wait_for
+from .commands import accepts
+from .harness import Build, CheckFailed, DemoCluster, ask, call_all_services, demo, wait_for
+
+# Returns a line for each thing that an upgrade must keep.
+Observer = Callable[[Build, DemoCluster], set[str]]
 
 
-def facts(build: Build, cluster: DemoCluster) -> set[str]:
-    """Returns a line for each token, gateway, export and metric. It uses the spellings that all releases know."""
-    tokens = json.loads(ask(build, cluster, "token", "list", "-o", "json"))["tokens"]
-    members = json.loads(ask(build, cluster, "clusters", "-o", "json"))["clusters"]
-    services = json.loads(ask(build, cluster, "services", "-o", "json"))["services"]
-    metrics = re.findall(r"^# TYPE (\S+)", get(cluster.metrics, "/metrics"), re.MULTILINE)
+def listing(build: Build, cluster: DemoCluster, noun: str) -> Any:
+    plural = f"{noun}s"
+    # The oldest releases have `services` in place of `service list`.
+    command = (noun, "list") if accepts(build.isthmus, (noun, "list")) else (plural,)
+    return json.loads(ask(build, cluster, *command, "-o", "json"))[plural]
+
+
+def registry_facts(build: Build, cluster: DemoCluster) -> set[str]:
+    tokens = listing(build, cluster, "token")
+    members = listing(build, cluster, "cluster")
+    services = listing(build, cluster, "service")
 
     return {
         *(f"token {token['id']}" for token in tokens),
@@ -23,24 +33,28 @@ def facts(build: Build, cluster: DemoCluster) -> set[str]:
             for service in services
             for backend in service["backends"]
         ),
-        *(f"metric {name}" for name in metrics),
     }
 
 
-def require_facts(expected: set[str], build: Build, cluster: DemoCluster) -> None:
-    if lost := expected - facts(build, cluster):
+def require_subset(expected: set[str], found: set[str]) -> None:
+    if lost := expected - found:
         raise CheckFailed(f"lost: {', '.join(sorted(lost))}")
 
 
-def check(release: Build, present: Build) -> str:
+def require_kept(observe: Observer, release: Build, present: Build) -> int:
+    """Starts this build from the state of the release's demo. Returns the number of facts that it has kept."""
     with tempfile.TemporaryDirectory(prefix="isthmus-state-") as state:
         with demo(release, Path(state)) as clusters:
             wait_for(lambda: call_all_services(clusters))
             ask(release, clusters[0], "token", "create", "--cluster", "ap-south", "--ttl", "1d")
-            before = facts(release, clusters[0])
+            before = observe(release, clusters[0])
 
         with demo(present, Path(state)) as clusters:
             wait_for(lambda: call_all_services(clusters))
-            wait_for(lambda: require_facts(before, present, clusters[0]))
+            wait_for(lambda: require_subset(before, observe(present, clusters[0])))
 
-    return f"{len(before)} tokens, gateways, exports and metrics are kept"
+    return len(before)
+
+
+def check(release: Build, present: Build) -> str:
+    return f"{require_kept(registry_facts, release, present)} tokens, gateways and exports are kept"
