@@ -60,10 +60,10 @@ pub struct RedirectArgs {
     #[arg(long, conflicts_with = "all")]
     pub hold: bool,
     /// Remove the rules: the sidecar's, or with --gateway-port the gateway's
-    #[arg(long, alias = "remove", conflicts_with_all = ["all", "to", "port", "uid", "config", "hold", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["all", "to", "port", "uid", "config", "hold", "dry_run"])]
     pub undo: bool,
     /// Print the rules and change nothing
-    #[arg(long, alias = "print")]
+    #[arg(long)]
     pub dry_run: bool,
 }
 

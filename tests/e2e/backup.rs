@@ -24,7 +24,7 @@ fn stderr_of(output: &Output) -> String {
 /// Generates a recipient's key in the cluster's directory. Returns its path and the recipient.
 pub(crate) async fn keygen(cluster: &Cluster, name: &str) -> (PathBuf, String) {
     let key = cluster.path(name);
-    let answer = cluster.ask(["backup", "keygen", "--out", shown(&key)]).await;
+    let answer = cluster.ask(["backup", "create-key", "--out", shown(&key)]).await;
     (key, text(&answer["recipient"]))
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn restore(cluster: &Cluster, file: &Path, key: &Path) -> Outpu
     let absolute =
         absolute.replace("manifests: manifests", &format!("manifests: {}", cluster.path("manifests").display()));
     fs::write(&config, absolute).expect("written");
-    cluster.cli(["restore", shown(file), "--identity", shown(key), "--config", shown(&config)]).await
+    cluster.cli(["backup", "restore", shown(file), "--identity", shown(key), "--config", shown(&config)]).await
 }
 
 pub(crate) fn lose_registry(cluster: &Cluster) {
@@ -61,7 +61,7 @@ async fn token_state(cluster: &Cluster, id: &Value) -> String {
 
 /// Whether the gateway knows that `owner` exports the service, up or not.
 async fn knows_export(cluster: &Cluster, service: &str, owner: &str) -> bool {
-    let services = cluster.ask(["services"]).await;
+    let services = cluster.ask(["service", "list"]).await;
     let mut found = services["services"].as_array().expect("a list").iter();
     let backends = found.find(|entry| entry["name"] == service).map(|entry| entry["backends"].clone());
     let backends = backends.and_then(|backends| backends.as_array().cloned()).unwrap_or_default();
@@ -137,7 +137,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     assert_eq!(contents["members"].as_array().map(Vec::len), Some(3), "{contents}");
     assert_eq!(contents["services"], 1);
     // Neither is replaced by a second one.
-    assert!(!west.cli(["backup", "keygen", "--out", shown(&key)]).await.status.success());
+    assert!(!west.cli(["backup", "create-key", "--out", shown(&key)]).await.status.success());
     assert!(!west.cli(["backup", "create", shown(&file), "--recipient", &recipient]).await.status.success());
 
     // All gateways stop. A restore does not replace an existing registry.

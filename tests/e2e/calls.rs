@@ -98,7 +98,7 @@ async fn every_entry_point_reaches_every_destination_with_the_callers_identity()
 
 /// Checks that other clusters cannot reach an unexported service through any entry point.
 async fn private_services_stay_private(east: &Cluster, west: &Cluster, client: &Client) {
-    assert!(west.ask(["services"]).await.to_string().contains("shop/ledger"));
+    assert!(west.ask(["service", "list"]).await.to_string().contains("shop/ledger"));
     assert_eq!(east.dig(&host("ledger"), RecordType::A).await.code, 3);
     for proxy in [client.outbound(), east.at(port::EGRESS)] {
         let error = call(proxy, "ledger").await.expect_err("not exported");

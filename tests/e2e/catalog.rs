@@ -26,7 +26,7 @@ async fn resolves(cluster: &Cluster, service: &str, wanted: bool) {
 /// The problems of a gateway's manifests, once there is one about `file`.
 pub(crate) async fn problem(cluster: &Cluster, file: &str) -> Value {
     wait_for(&format!("a problem with {file}"), async || {
-        let problems = cluster.ask(["problems"]).await;
+        let problems = cluster.ask(["problem", "list"]).await;
         problems["problems"].as_array()?.iter().find(|problem| problem["file"] == file).cloned()
     })
     .await
@@ -42,7 +42,7 @@ async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     let _app = east.spawn("app", ["sample-app", "--service", "reviews", "--cluster", "us-east", "--listen", &listen]);
     let add = async |health: &str| {
         let port = HTTP.to_string();
-        let words = ["service", "add", "shop/reviews", "--port", &port, "--at", &address, "--health", health];
+        let words = ["service", "create", "shop/reviews", "--port", &port, "--at", &address, "--health", health];
         let added = east.cli(words).await;
         assert!(added.status.success(), "{}", String::from_utf8_lossy(&added.stderr));
     };
@@ -54,10 +54,10 @@ async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     add("/status/204").await;
     east.sees("reviews", "us-east", 1).await;
 
-    let wrong = east.cli(["service", "add", "shop/reviews", "--port", "80", "--health", "healthz"]).await;
+    let wrong = east.cli(["service", "create", "shop/reviews", "--port", "80", "--health", "healthz"]).await;
     assert!(String::from_utf8_lossy(&wrong.stderr).contains("write a path"), "{wrong:?}");
-    assert!(east.cli(["service", "remove", "shop/reviews"]).await.status.success());
-    let is_gone = async || east.ask(["services"]).await["services"].as_array().is_some_and(Vec::is_empty);
+    assert!(east.cli(["service", "delete", "shop/reviews"]).await.status.success());
+    let is_gone = async || east.ask(["service", "list"]).await["services"].as_array().is_some_and(Vec::is_empty);
     wait_until("the service to be gone", is_gone).await;
 }
 
@@ -120,7 +120,7 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
     east.sees("reviews", "eu-central", 1).await;
     west.remove("export.yaml");
     let withdrawn = async || {
-        let backends = east.ask(["services"]).await["services"][0]["backends"].clone();
+        let backends = east.ask(["service", "list"]).await["services"][0]["backends"].clone();
         backends.as_array().is_some_and(|list| list.iter().all(|backend| backend["cluster"] != "us-west"))
     };
     wait_until("us-west to have withdrawn", withdrawn).await;

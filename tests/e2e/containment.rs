@@ -405,14 +405,14 @@ async fn only_designated_keepers_can_unseal_the_root_key() {
     let (_, recipient) = keygen(&west, "backup.key").await;
     // A backup contains the root's key, so only its keepers can create one.
     backup(&west, &recipient).await;
-    let exposed = east.ask(["ca", "status"]).await["exposed_to"].clone();
+    let exposed = east.ask(["ca", "show"]).await["exposed_to"].clone();
     assert_eq!(exposed, serde_json::json!(["eu-central", "us-west"]));
-    let own_decision = west.cli(["ca", "keepers", "us-west"]).await;
+    let own_decision = west.cli(["ca", "set-keepers", "us-west"]).await;
     assert!(String::from_utf8_lossy(&own_decision.stderr).contains("administers the federation"));
 
-    east.ask(["ca", "keepers", "us-east"]).await;
+    east.ask(["ca", "set-keepers", "us-east"]).await;
     let keepers = async || {
-        let status = east.ask(["ca", "status"]).await;
+        let status = east.ask(["ca", "show"]).await;
         status["roots"][0]["keepers"].as_array().expect("a list").iter().map(|one| one["cluster"].clone()).collect()
     };
     let is_alone = async || -> bool {
@@ -437,22 +437,22 @@ async fn only_permitted_clusters_export_a_service() {
     west.sees("reviews", "us-east", 1).await;
     let _second = Workload::exported(&west, "reviews", 20).await;
     let has_problem = async |cluster: &Cluster, about: &str, severity: &str| {
-        let problems = cluster.ask(["problems"]).await["problems"].clone();
+        let problems = cluster.ask(["problem", "list"]).await["problems"].clone();
         let is_it = |problem: &serde_json::Value| problem["about"] == about && problem["severity"] == severity;
         problems.as_array().expect("a list").iter().any(is_it)
     };
     wait_until("the first exporter to be told", async || has_problem(&east, "exports", "notice").await).await;
     let exports = async || {
-        let clusters = east.ask(["clusters"]).await["clusters"].clone();
+        let clusters = east.ask(["cluster", "list"]).await["clusters"].clone();
         clusters.as_array().expect("a list").iter().map(|one| one["exports"].clone()).collect::<Vec<_>>()
     };
     assert_eq!(exports().await, [1, 1]);
-    east.ask(["exporters", "set", "shop/reviews", "us-east"]).await;
+    east.ask(["export-rule", "create", "shop/reviews", "us-east"]).await;
     assert_eq!(exports().await, [1, 0], "it is withdrawn at once");
     let is_reported = async || has_problem(&west, "service shop/reviews", "error").await;
     wait_until("the second exporter to be told", is_reported).await;
     assert!(!has_problem(&east, "exports", "notice").await);
-    assert!(!west.cli(["exporters", "unset", "shop/reviews"]).await.status.success(), "it does not decide that");
-    east.ask(["exporters", "unset", "shop/reviews"]).await;
+    assert!(!west.cli(["export-rule", "delete", "shop/reviews"]).await.status.success(), "it does not decide that");
+    east.ask(["export-rule", "delete", "shop/reviews"]).await;
     wait_until("it to be exported again", async || exports().await == [1, 1]).await;
 }

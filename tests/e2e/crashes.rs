@@ -79,7 +79,8 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
     cluster.ready().await;
     let key = cluster.path("backup.key");
     let file = cluster.path("federation.backup");
-    let recipient = cluster.ask(["backup", "keygen", "--out", key.to_str().expect("text")]).await["recipient"].clone();
+    let recipient =
+        cluster.ask(["backup", "create-key", "--out", key.to_str().expect("text")]).await["recipient"].clone();
     let create = ["backup", "create", file.to_str().expect("text"), "--recipient", recipient.as_str().expect("text")];
     wait_until("a backup", async || cluster.cli(create).await.status.success()).await;
     cluster.crash().await;
@@ -87,7 +88,7 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
     let before = cluster.path("before");
     fs::rename(&data, &before).expect("there");
 
-    let restore = ["restore", "federation.backup", "--identity", "backup.key", "--config", "gateway.yaml"];
+    let restore = ["backup", "restore", "federation.backup", "--identity", "backup.key", "--config", "gateway.yaml"];
     let recover = ["registry", "recover", "--force", "--config", "gateway.yaml"];
     let discard = ["registry", "discard", "--config", "gateway.yaml"];
     for (args, has_registry) in [(&restore[..], false), (&recover, true), (&discard, true)] {

@@ -128,7 +128,8 @@ async fn declaration_that_another_administrator_reverts_at_once_does_not_return(
     east.ready().await;
     east.admit(&mut west, &["--cluster", "us-west"]).await;
     east.ask(["cluster", "promote", "us-west"]).await;
-    let declarations = async |asked: &Cluster| asked.ask(["audit"]).await.to_string().matches("\"declared\"").count();
+    let declarations =
+        async |asked: &Cluster| asked.ask(["audit", "list"]).await.to_string().matches("\"declared\"").count();
     wait_until("the first declaration", async || declarations(&east).await == 1).await;
 
     configure(&west, &east, &wide);

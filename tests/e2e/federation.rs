@@ -422,7 +422,7 @@ pub(crate) async fn settled_revision(clusters: &[&Cluster]) -> u64 {
         let listed = clusters[0].admin("/v1/clusters").await?;
         let listed = listed["clusters"].as_array()?;
         let with_role = |role| listed.iter().filter(|cluster| cluster["role"] == role).count();
-        let sealed_to = clusters[0].ask(["ca", "status"]).await["roots"][0]["keepers"].as_array()?.len();
+        let sealed_to = clusters[0].ask(["ca", "show"]).await["roots"][0]["keepers"].as_array()?.len();
         let revisions = join_all(clusters.iter().map(|cluster| cluster.revision())).await;
         let is_agreed = revisions.iter().all(|revision| *revision == revisions[0]);
         (with_role("guest") == 0 && with_role("keeper") == sealed_to && is_agreed).then_some(revisions[0])

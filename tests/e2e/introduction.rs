@@ -72,7 +72,7 @@ async fn a_revoked_token_ends_the_streams_and_renewals_of_its_sidecars() {
     let of_client = |token: &&Value| token["grant"]["workload"]["workload"] == "shop/productpage";
     let token = tokens["tokens"].as_array().expect("a list").iter().find(of_client).expect("its token");
     let id = text(&token["id"]);
-    assert!(east.cli(["token", "revoke", &id]).await.status.success());
+    assert!(east.cli(["token", "delete", &id]).await.status.success());
     let refusal = format!("the workload token {id} was revoked");
     wait_until("the stream to end", async || by_token.log().contains(&refusal)).await;
     assert_eq!(metric(by_token.status(), "isthmus_agent_attached", "").await, Some(0.0));

@@ -38,7 +38,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     // Three clusters join: the success case, and the setup for all others.
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     for cluster in [&east, &west, &eu] {
-        let names = cluster.ask(["clusters"]).await["clusters"].clone();
+        let names = cluster.ask(["cluster", "list"]).await["clusters"].clone();
         let names: Vec<String> = names.as_array().expect("a list").iter().map(|c| text(&c["name"])).collect();
         assert_eq!(names, ["eu-central", "us-east", "us-west"]);
     }
@@ -49,7 +49,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     assert_eq!(used.count(), 2, "{tokens}");
     let expired = east.token("--cluster", "ap-south", "1s").await;
     let revoked = east.token("--cluster", "ap-south", "10m").await;
-    let answer = east.ask(["token", "revoke", &text(&revoked["id"])]).await;
+    let answer = east.ask(["token", "delete", &text(&revoked["id"])]).await;
     assert_eq!(answer["changed"], true);
     let good = east.join_token("ap-south").await;
     let spent = east.join_token("ap-north").await;

@@ -59,7 +59,7 @@ async fn hostile_manifests_are_reported_and_cause_no_outage() {
         problem(&east, "reviews.yaml").await;
         assert_eq!(east.vip("reviews").await, vip);
     }
-    assert!(!east.ask(["services"]).await.to_string().contains("secret"));
+    assert!(!east.ask(["service", "list"]).await.to_string().contains("secret"));
     let counted = metric(east.at(port::METRICS), "isthmus_manifest_problems", "").await;
     assert!(counted >= Some(9.0), "{counted:?}");
 
@@ -89,7 +89,7 @@ async fn service_without_instances_is_reported_once_it_is_called() {
             http::get_via_proxy(way, &url).await.is_ok_and(|response| response.status == 503)
         })
         .await;
-        let problems = east.ask(["problems"]).await;
+        let problems = east.ask(["problem", "list"]).await;
         let problems = problems["problems"].as_array().expect("a list");
         let is_told =
             |problem: &Value| problem["about"] == format!("service shop/{name}") && problem["severity"] == "warning";

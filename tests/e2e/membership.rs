@@ -45,7 +45,7 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
         connected(east.at(port::EGRESS), "details").await,
         connected(west.at(port::EGRESS), "reviews").await,
     ];
-    east.ask(["cluster", "fence", "us-west", "--why", "its machine was stolen"]).await;
+    east.ask(["cluster", "fence", "us-west", "--reason", "its machine was stolen"]).await;
     for stream in open {
         wait_until_closed(stream).await;
     }
@@ -57,7 +57,7 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
     }
     assert!(call(of_east.outbound(), "details").await.is_err());
     assert!(call(of_west.outbound(), "reviews").await.is_err());
-    let clusters = east.ask(["clusters"]).await;
+    let clusters = east.ask(["cluster", "list"]).await;
     assert_eq!(clusters["departed"][0]["fenced_because"], "its machine was stolen", "{clusters}");
     let refused = west.cli(["token", "create", "--cluster", "ap-south"]).await;
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
@@ -65,7 +65,7 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
     settled_without(&east, "us-west").await;
 
     // Unfencing restores everything without a restart.
-    east.ask(["cluster", "unfence", "us-west"]).await;
+    east.ask(["cluster", "fence", "--undo", "us-west"]).await;
     for cluster in [&east, &west, &eu] {
         settled(cluster, 3).await;
     }
@@ -73,7 +73,7 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
     answers_from(of_west.outbound(), "reviews", "us-east").await;
 
     // Fenced permanently: its old data directory is refused, but a new token with new keys is accepted.
-    east.ask(["cluster", "fence", "us-west", "--why", "again"]).await;
+    east.ask(["cluster", "fence", "us-west", "--reason", "again"]).await;
     west.crash().await;
     let token = east.join_token("us-west").await;
     west.start(None);
@@ -86,10 +86,10 @@ async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_k
     for cluster in [&east, &west, &eu] {
         settled(cluster, 3).await;
     }
-    let refused = east.cli(["cluster", "unfence", "us-west"]).await;
+    let refused = east.cli(["cluster", "fence", "--undo", "us-west"]).await;
     let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(stderr.contains("is not fenced, or has joined anew since"), "{stderr}");
-    let audit = east.ask(["audit"]).await;
+    let audit = east.ask(["audit", "list"]).await;
     let events: Vec<String> =
         audit["records"].as_array().expect("a list").iter().map(|record| text(&record["event"])).collect();
     for event in ["founded", "token_minted", "token_redeemed", "certified", "fenced", "unfenced"] {
@@ -134,6 +134,6 @@ async fn a_cluster_is_drained_without_a_lost_request_and_leaves() {
     load.wait_for_requests(80).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
-    let clusters = east.ask(["clusters"]).await;
+    let clusters = east.ask(["cluster", "list"]).await;
     assert!(clusters["departed"][0]["fenced_because"].is_null(), "{clusters}");
 }

@@ -52,7 +52,7 @@ async fn registry_recovers_from_the_surviving_voter_after_quorum_loss() {
     west.ready().await;
     let token = west.join_token("us-east").await;
     assert!(west.revision().await > known);
-    let ca = west.ask(["ca", "status"]).await;
+    let ca = west.ask(["ca", "show"]).await;
     let keepers = ca["roots"][0]["keepers"].as_array().expect("a list");
     assert!(keepers.iter().any(|keeper| keeper["cluster"] == "us-west"), "{ca}");
 
@@ -86,7 +86,7 @@ async fn voter_that_discarded_its_registry_must_rejoin_with_a_new_token() {
     eu.start(None);
     wait_until("it to be told", async || eu.process().stderr().contains("join again with a new token")).await;
     east.join_token("ap-south").await;
-    let registry = east.ask(["registry", "status"]).await;
+    let registry = east.ask(["registry", "show"]).await;
     let lags = |replica: &&Value| replica["member"]["cluster"] == "eu-central" && replica["lag_entries"] != 0;
     assert!(registry["replicas"].as_array().expect("a list").iter().any(|replica| lags(&replica)), "{registry}");
 

@@ -21,7 +21,7 @@ pub(crate) async fn agreed(cluster: &Cluster) -> (BTreeSet<String>, BTreeSet<Str
     let names =
         |list: &Value, key: &str| list.as_array().expect("a list").iter().map(|entry| text(&entry[key])).collect();
     let tokens = cluster.ask(["token", "list"]).await;
-    let services = cluster.ask(["services"]).await;
+    let services = cluster.ask(["service", "list"]).await;
     (names(&tokens["tokens"], "id"), names(&services["services"], "name"))
 }
 
@@ -113,7 +113,7 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     assert!(status["registry"]["stale_since"].is_null() && !status["registry"]["leader"].is_null(), "{status}");
 
     wait_until("no voter to be spare", async || margin().await == Some(0.0)).await;
-    let view = east.ask(["registry", "status"]).await;
+    let view = east.ask(["registry", "show"]).await;
     let gone = view["replicas"].as_array().expect("a list").iter().find(|one| one["member"]["cluster"] == "eu-central");
     assert!(gone.is_some_and(|gone| gone["lag_entries"].as_u64() > Some(0)), "{view}");
 

@@ -8,7 +8,7 @@ use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, metric, port, settled, text};
-use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, stderr_of};
+use crate::vault::{SIGN, Vault, csr, done, imported, isthmus, refused, run, stderr_of};
 
 /// Far longer than the lifetime of a certificate that is due at once, and far shorter than one from `csr sign`.
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -53,13 +53,13 @@ fn tamper(cluster: &Cluster) {
 }
 
 async fn waiting(cluster: &Cluster) -> Vec<Value> {
-    let answer = cluster.ask(["ca", "pending"]).await;
+    let answer = cluster.ask(["csr", "list"]).await;
     assert_eq!(answer["offline"], true, "{answer}");
     answer["requests"].as_array().expect("a list").clone()
 }
 
 async fn import_refused(cluster: &Cluster, reason: &str) {
-    let output = ca(cluster, &["import", "signed.json"]).await;
+    let output = csr(cluster, &["import", "signed.json"]).await;
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr_of(&output).contains(reason), "{}", stderr_of(&output));
 }
@@ -99,7 +99,7 @@ pub(crate) async fn founded_from_files(vault: &Vault) -> Cluster {
 #[ignore = "needs more time"]
 async fn offline_root_signs_founding_renewal_and_join_requests_through_files() {
     let vault = Vault::new(DOMAIN).await;
-    let again = ["ca", "root", "--federation", DOMAIN, "--out", "root"];
+    let again = ["ca", "create", "--federation", DOMAIN, "--out", "root"];
     refused(vault.path(), &again, "it is not replaced").await;
     assert_private(&vault.path().join("root"));
     assert_keys_private(vault.path(), 1);
@@ -119,7 +119,7 @@ async fn offline_root_signs_founding_renewal_and_join_requests_through_files() {
         metric(metrics, "isthmus_issuance_longest_wait_seconds", "").await >= Some(1.0)
     })
     .await;
-    let exported = ca(&east, &["pending", "--export", "requests.json"]).await;
+    let exported = csr(&east, &["list", "--out", "requests.json"]).await;
     assert!(exported.status.success(), "{}", stderr_of(&exported));
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
@@ -138,7 +138,7 @@ async fn offline_root_signs_founding_renewal_and_join_requests_through_files() {
     let asked = waiting(&east).await;
     assert_eq!((asked.len(), &asked[0]["cluster"]), (1, &Value::from("us-west")));
     assert!(asked[0]["certificates_end"].is_null(), "{asked:?}");
-    assert!(ca(&east, &["pending", "--export", "requests.json"]).await.status.success());
+    assert!(csr(&east, &["list", "--out", "requests.json"]).await.status.success());
 
     // Certificates from another root are refused, and the vault signs no requests for another root.
     let stranger = Vault::new(DOMAIN).await;

@@ -7,12 +7,12 @@ use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::load::Load;
-use crate::vault::{Vault, ca, imported, stderr_of};
+use crate::vault::{Vault, ca, csr, imported, stderr_of};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from};
 
 /// The keys of the roots, as a gateway knows them.
 pub(crate) async fn roots(cluster: &Cluster) -> Vec<String> {
-    let ca = cluster.ask(["ca", "status"]).await;
+    let ca = cluster.ask(["ca", "show"]).await;
     ca["roots"].as_array().expect("a list").iter().map(|root| text(&root["key"])).collect()
 }
 
@@ -132,7 +132,7 @@ async fn an_unreachable_cluster_is_named_and_blocks_a_rotation_until_it_is_fence
 
     let after = east.ask(["ca", "rotate", "--fence", "eu-central"]).await;
     assert!(after["rotation"].is_null(), "{after}");
-    let members = east.ask(["clusters"]).await;
+    let members = east.ask(["cluster", "list"]).await;
     let names = members["clusters"].as_array().expect("a list").iter().map(|cluster| text(&cluster["name"]));
     assert_eq!(names.collect::<Vec<_>>(), ["us-east", "us-west"]);
     wait_for_sole_root(&west, &text(&after["roots"][0]["key"])).await;
@@ -172,7 +172,7 @@ async fn rotation_to_an_offline_root_and_back_fails_no_request() {
     );
     let other = ca(&east, &["rotate", "--root", "sealed"]).await;
     assert!(stderr_of(&other).contains("a rotation to another root is under way"), "{}", stderr_of(&other));
-    assert!(ca(&east, &["rotate", "--abort"]).await.status.success());
+    assert!(ca(&east, &["rotate", "--undo"]).await.status.success());
     wait_for_sole_root(&east, &before[0]).await;
     wait_for_sole_root(&west, &before[0]).await;
 
@@ -182,11 +182,11 @@ async fn rotation_to_an_offline_root_and_back_fails_no_request() {
         ["--admin", "unix:data/admin.sock", "ca", "rotate", "--root", "offline", "--root-cert", "root.crt"],
     );
     wait_for_pending_requests(&east).await;
-    assert!(ca(&east, &["pending", "--export", "requests.json"]).await.status.success());
+    assert!(csr(&east, &["list", "--out", "requests.json"]).await.status.success());
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
     assert!(rotating.wait().await.success(), "{}", rotating.stderr());
-    let status = east.ask(["ca", "status"]).await;
+    let status = east.ask(["ca", "show"]).await;
     assert_eq!(
         (&status["roots"][0]["custody"], status["roots"].as_array().map(Vec::len)),
         (&"offline".into(), Some(1))
@@ -202,7 +202,7 @@ async fn rotation_to_an_offline_root_and_back_fails_no_request() {
     }
     let rotated = ca(&east, &["rotate", "--root-cert", "root.crt", "--root-key", "root.key"]).await;
     assert!(rotated.status.success(), "{}", stderr_of(&rotated));
-    let status = east.ask(["ca", "status"]).await;
+    let status = east.ask(["ca", "show"]).await;
     assert_eq!(status["roots"][0]["custody"], "sealed", "{status}");
     assert_ne!(status["roots"][0]["keepers"].as_array().map(Vec::len), Some(0), "{status}");
     wait_for_sole_root(&west, &text(&status["roots"][0]["key"])).await;

@@ -50,7 +50,7 @@ async fn enrolled_sidecar_restarts_with_an_expired_token_but_not_a_revoked_one()
     let client = Client::run(&east, "client", 10).await;
     call(client.outbound(), "reviews").await.expect("answered");
 
-    let found = east.ask(["proxies", "shop/reviews"]).await;
+    let found = east.ask(["sidecar", "list", "shop/reviews"]).await;
     let found = found["proxies"].as_array().expect("a list").iter().find(|proxy| proxy["workload"] == "shop/reviews");
     let found = found.expect("it is attached");
     assert_eq!((&found["address"], &found["behind_for_ms"]), (&json!(east.host(9)), &Value::Null), "{found}");
@@ -73,7 +73,7 @@ async fn enrolled_sidecar_restarts_with_an_expired_token_but_not_a_revoked_one()
     wait_until("it to be back under the new root", async || call(client.outbound(), "reviews").await.is_ok()).await;
 
     // After a revocation it is refused, and the reason is reported.
-    east.ask(["token", "revoke", &text(&token["id"])]).await;
+    east.ask(["token", "delete", &text(&token["id"])]).await;
     reviews.restart(&east).await;
     let of_it = |problem: &Value| {
         let about = format!("sidecar of {}", east.host(9));
@@ -86,7 +86,7 @@ async fn enrolled_sidecar_restarts_with_an_expired_token_but_not_a_revoked_one()
     .await;
     east.sees("reviews", "us-east", 0).await;
     assert!(!reviews.is_ready().await);
-    let endpoints = east.ask(["endpoints", "shop/reviews"]).await;
+    let endpoints = east.ask(["service", "show", "shop/reviews"]).await;
     let why = text(&endpoints["levels"][0]["destinations"][0]["problem"]);
     assert!(why.contains("was revoked"), "{endpoints}");
     let error = call(reviews.outbound(), "reviews").await.expect_err("it has no identity");

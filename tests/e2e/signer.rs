@@ -11,7 +11,7 @@ use crate::federation::{Cluster, binary, port, settled, start};
 use crate::guides::blocks;
 use crate::recovery::wait_for_problem_text;
 use crate::root::founded_from_files;
-use crate::vault::{Vault, ca, done, imported, isthmus, refused, run, stderr_of};
+use crate::vault::{Vault, done, imported, isthmus, refused, run, stderr_of};
 
 const PAGE: &str = include_str!("../../docs/how-to/hsm.md");
 
@@ -90,7 +90,7 @@ async fn wait_for_requests(cluster: &Cluster, count: usize) {
 
 /// Signs all waiting requests, as a person does.
 async fn sign_by_hand(vault: &Vault, cluster: &Cluster) {
-    assert!(ca(cluster, &["pending", "--export", "requests.json"]).await.status.success());
+    assert!(crate::vault::csr(cluster, &["list", "--out", "requests.json"]).await.status.success());
     vault.sign(cluster).await;
     assert_eq!(imported(cluster).await, true);
 }

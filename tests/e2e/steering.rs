@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     async fn wait_for_problem(&self, problem: &str) {
-        wait_until(problem, async || self.ask(["problems"]).await.to_string().contains(problem)).await;
+        wait_until(problem, async || self.ask(["problem", "list"]).await.to_string().contains(problem)).await;
     }
 }
 

@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::recovery::wait_for_problem_text;
 use crate::root::founded_from_files;
 use crate::rotation::{roots, rotate, wait_for_phase};
-use crate::vault::{Vault, ca, done, refused};
+use crate::vault::{Vault, csr, done, refused};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
 
 const TAKE_OVER: [&str; 3] = ["registry", "takeover", "--yes"];
@@ -222,9 +222,9 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&east.join_token("us-west").await));
     wait_until("the join and a renewal to wait", async || east.status().await["issuance"]["waiting"] == 2).await;
-    ca(&east, &["pending", "--export", "requests.json"]).await;
+    csr(&east, &["list", "--out", "requests.json"]).await;
     vault.sign(&east).await;
-    ca(&east, &["import", "signed.json"]).await;
+    csr(&east, &["import", "signed.json"]).await;
     settled(&west, 2).await;
     east.crash().await;
     wait_for_problem_text(&west, "isthmus registry takeover").await;

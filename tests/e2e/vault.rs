@@ -48,7 +48,7 @@ pub(crate) struct Vault(TempDir);
 impl Vault {
     pub(crate) async fn new(federation: &str) -> Self {
         let vault = Self::empty();
-        done(vault.path(), &["ca", "root", "--federation", federation, "--out", "root"]).await;
+        done(vault.path(), &["ca", "create", "--federation", federation, "--out", "root"]).await;
         vault
     }
 
@@ -87,15 +87,23 @@ impl Vault {
 }
 
 pub(crate) const SIGN: [&str; 9] =
-    ["ca", "sign", "--root-dir", "root", "--requests", "requests.json", "--out", "signed.json", "--yes"];
+    ["csr", "sign", "--root-dir", "root", "--requests", "requests.json", "--out", "signed.json", "--yes"];
 /// Runs `isthmus ca ...` at the running gateway, in its directory.
 pub(crate) async fn ca(cluster: &Cluster, args: &[&str]) -> Output {
+    run_beside(cluster, "ca", args).await
+}
+
+pub(crate) async fn csr(cluster: &Cluster, args: &[&str]) -> Output {
+    run_beside(cluster, "csr", args).await
+}
+
+async fn run_beside(cluster: &Cluster, command: &str, args: &[&str]) -> Output {
     let admin = format!("unix:{}", cluster.path("data/admin.sock").display());
-    isthmus(cluster.directory(), &[&["--admin", &admin, "-o", "json", "ca"], args].concat()).await
+    isthmus(cluster.directory(), &[&["--admin", &admin, "-o", "json", command], args].concat()).await
 }
 
 pub(crate) async fn imported(cluster: &Cluster) -> Value {
-    let output = ca(cluster, &["import", "signed.json"]).await;
+    let output = csr(cluster, &["import", "signed.json"]).await;
     assert!(output.status.success(), "{}", stderr_of(&output));
     let answer: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     answer["issued"][0]["changed"].clone()

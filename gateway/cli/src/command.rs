@@ -89,12 +89,8 @@ pub(crate) enum Command {
     #[command(subcommand, after_help = export_rule::EXAMPLES)]
     ExportRule(export_rule::Command),
     /// List the changes of membership and trust
-    #[command(after_help = audit::EXAMPLES)]
-    Audit {
-        // Optional, because earlier releases had no verb here.
-        #[command(subcommand)]
-        verb: Option<audit::Command>,
-    },
+    #[command(subcommand, after_help = audit::EXAMPLES)]
+    Audit(audit::Command),
     /// Back up the registry and the root's key, or restore them
     #[command(subcommand, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
@@ -225,7 +221,7 @@ impl Command {
             Self::Token(command) => block_on(token::run(asker, command)),
             Self::Credential(command) => block_on(credential::run(asker, command)),
             Self::ExportRule(command) => block_on(export_rule::run(asker, command)),
-            Self::Audit { .. } => block_on(asker.show("/v1/audit", audit::table)),
+            Self::Audit(audit::Command::List) => block_on(asker.show("/v1/audit", audit::table)),
             Self::Backup(command) => block_on(backup::run(asker, context, command)),
             Self::Registry(command) => block_on(registry::run(asker, context, command)),
             Self::Ca(command) => block_on(ca::run(asker, command)),

@@ -37,7 +37,6 @@ mod root_source;
 mod service;
 mod setup;
 mod sidecar;
-mod spelling;
 mod status;
 mod table;
 mod tap;
@@ -247,9 +246,8 @@ pub fn main<E: Extension>() -> ExitCode {
 }
 
 fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
-    let arguments = spelling::modernize(std::env::args_os().collect());
     let mut command = help::with_groups(Cli::<E>::command());
-    let mut matches = command.try_get_matches_from_mut(arguments)?;
+    let mut matches = command.try_get_matches_from_mut(std::env::args_os())?;
     let names_gateway = matches.value_source("admin") != Some(ValueSource::DefaultValue);
     let has_admin_flag = matches.value_source("admin") == Some(ValueSource::CommandLine);
     let is_status = matches.subcommand_name() == Some("status");

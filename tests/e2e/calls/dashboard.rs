@@ -148,7 +148,7 @@ async fn the_dashboard_shows_failures() {
     east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::Sidecar, Offer::Exported));
     wait_until("the failover", async || east.ask(["status"]).await["ongoing"][0]["kind"] == "failover").await;
     east.write("hostile.yaml", HOSTILE);
-    wait_until("the problem", async || east.ask(["problems"]).await.to_string().contains("onerror")).await;
+    wait_until("the problem", async || east.ask(["problem", "list"]).await.to_string().contains("onerror")).await;
     let url = format!("http://{}:{HTTP}/", host("reviews"));
     let calling = async {
         loop {

@@ -49,7 +49,7 @@ async fn denials_show_in_both_clusters_and_are_a_problem_only_after_a_failover()
         Client::run(&east, "stray", 31)
     );
     answers_from(client.outbound(), "reviews", "us-east").await;
-    let problems = async || east.ask(["problems"]).await["problems"].to_string();
+    let problems = async || east.ask(["problem", "list"]).await["problems"].to_string();
 
     let phases = async {
         // A policy that does its job.

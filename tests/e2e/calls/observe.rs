@@ -78,7 +78,7 @@ async fn failures_and_requests_selected_by_telemetry_are_logged() {
 
     // An unsupported expression is reported, and the last valid state stays.
     east.write("telemetry.yaml", &telemetry("reviews", "response.size > 5"));
-    let problems = async || east.ask(["problems"]).await["problems"].to_string();
+    let problems = async || east.ask(["problem", "list"]).await["problems"].to_string();
     wait_until("the problem", async || problems().await.contains("response.size")).await;
     assert!(problems().await.contains("telemetry.yaml"), "{}", problems().await);
 
@@ -126,9 +126,9 @@ async fn both_clusters_show_the_call_graph() {
     // A stopped sidecar disappears, and a frozen one is reported as missing.
     let mut client = client;
     client.stop().await;
-    let left = async || east.ask(["proxies"]).await["proxies"].as_array().is_some_and(Vec::is_empty);
+    let left = async || east.ask(["sidecar", "list"]).await["proxies"].as_array().is_some_and(Vec::is_empty);
     wait_until("the stopped sidecar to be gone", left).await;
-    let proxies = async || west.ask(["proxies"]).await["proxies"][0].clone();
+    let proxies = async || west.ask(["sidecar", "list"]).await["proxies"][0].clone();
     wait_until("the version", async || proxies().await["version"] == env!("CARGO_PKG_VERSION")).await;
     assert_eq!(proxies().await["workload"], "shop/reviews");
     reviews.sidecar.as_ref().expect("it has one").pause().expect("it runs");

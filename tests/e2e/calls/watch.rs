@@ -49,7 +49,7 @@ async fn tap_and_log_commands_show_requests_for_a_limited_time() {
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && stderr.contains("admin.sock"), "{stderr}");
 
-    assert_eq!(east.ask(["log", "shop/reviews", "--all", "--for", "1m"]).await["sidecars"], 1);
+    assert_eq!(east.ask(["access-log", "enable", "shop/reviews", "--all", "--for", "1m"]).await["sidecars"], 1);
     let sidecar = reviews.sidecar.as_ref().expect("it has one");
     wait_until("a line about a good request", async || {
         get("/logged").await;

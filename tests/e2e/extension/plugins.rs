@@ -39,7 +39,7 @@ impl Shop {
         let expected = fs::read(self.east.path("plugins").join(format!("{program}.wasm"))).expect("it is there");
         let expected = isthmus_identity::sha256(&expected).to_string();
         wait_for(&format!("the sidecar to run {program}"), async || {
-            let proxies = self.east.ask(["proxies"]).await;
+            let proxies = self.east.ask(["sidecar", "list"]).await;
             let plugins = proxies["proxies"].as_array()?.iter().find_map(|proxy| proxy["plugins"].as_array())?.clone();
             let of = plugins.into_iter().find(|plugin| plugin["name"] == format!("shop/{name}"))?;
             (of["digest"] == expected.as_str() && of["problem"] == Value::Null).then_some(())

@@ -231,5 +231,5 @@ async fn wasm_plugin_is_pulled_with_an_image_pull_secret() {
     let logins = format!(r#"{{"auths": {{"{registry}:5000": {{"username": "ann", "password": "secret"}}}}}}"#);
     east.write("secret.yaml", &format!("{{apiVersion: v1, kind: Secret, metadata: {{name: login, namespace: shop}}, stringData: {{.dockerconfigjson: '{logins}'}}}}"));
     let digest = isthmus_identity::sha256(&fs::read(program).expect("read")).to_string();
-    wait_until("the program", async || east.ask(["proxies"]).await.to_string().contains(&digest)).await;
+    wait_until("the program", async || east.ask(["sidecar", "list"]).await.to_string().contains(&digest)).await;
 }

@@ -65,7 +65,7 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
     let own = tempfile::tempdir().expect("created");
     let directory = own.path().join("root");
     let directory = directory.to_str().expect("text");
-    let root = east.isthmus_offline(["ca", "root", "--federation", DOMAIN, "--out", directory, "-o", "json"]).await;
+    let root = east.isthmus_offline(["ca", "create", "--federation", DOMAIN, "--out", directory, "-o", "json"]).await;
     let root: Value = serde_json::from_str(&root).expect("JSON");
     let certificate = format!("{directory}/root.crt");
     let key = format!("{directory}/root.key");
@@ -78,7 +78,7 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
         r#"config.instance_hosts=["books/*.cluster.local"]"#,
     ];
     east.isthmus(found.into_iter().chain(options).chain(teams)).await;
-    let trusted: Value = serde_json::from_str(&east.isthmus(["ca", "status", "-o", "json"]).await).expect("JSON");
+    let trusted: Value = serde_json::from_str(&east.isthmus(["ca", "show", "-o", "json"]).await).expect("JSON");
     assert_eq!((&trusted["roots"][0]["key"], trusted["roots"].as_array().map(Vec::len)), (&root["root"], Some(1)));
     join(east, west).await;
 }
@@ -116,7 +116,7 @@ async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
 #[ignore = "needs Kubernetes"]
 async fn two_commands_join_two_clusters() {
     let Clusters { west, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
-    let clusters = west.isthmus(["clusters", "-o", "json"]).await;
+    let clusters = west.isthmus(["cluster", "list", "-o", "json"]).await;
     let clusters: Value = serde_json::from_str(&clusters).expect("JSON");
     let gateways = clusters["clusters"].as_array().expect("a list").iter();
     let gateways: Vec<usize> = gateways.map(|cluster| cluster["gateways"].as_array().expect("a list").len()).collect();
@@ -207,7 +207,7 @@ async fn uninstall_cleans_up_and_the_cluster_can_rejoin_without_an_open_port() {
     west.drop_corefile_comments().await;
     west.isthmus(["uninstall", "--purge"]).await;
     let left = (west.dns().await, west.kubectl(["get", "clusterproperties", "-o", "name"], "").await);
-    let members = east.isthmus(["clusters", "-o", "json"]).await;
+    let members = east.isthmus(["cluster", "list", "-o", "json"]).await;
     west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "namespace/isthmus-node", "--timeout=5m"], "")
         .await;
     // No controller implements this load balancer class, so the Service gets no external address, as in a `kind`

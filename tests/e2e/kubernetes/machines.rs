@@ -56,7 +56,8 @@ async fn machines_join_clusters_on_kubernetes() {
     let left = machines.cli(["cluster", "leave", "machines"]).await;
     assert!(left.status.success(), "{}", String::from_utf8_lossy(&left.stderr));
     let is_gone = async || {
-        let clusters: Value = serde_json::from_str(&east.isthmus(["clusters", "-o", "json"]).await).expect("JSON");
+        let clusters: Value =
+            serde_json::from_str(&east.isthmus(["cluster", "list", "-o", "json"]).await).expect("JSON");
         clusters["clusters"].as_array().expect("a list").iter().all(|cluster| cluster["name"] != "machines")
     };
     wait_until("the cluster to be gone", is_gone).await;

@@ -74,7 +74,7 @@ async fn sidecar_and_ingress_calls_fail_over_in_a_brownout_and_cli_shows_why() {
     )
     .await;
     assert!(
-        !east.ask(["problems"]).await.to_string().to_lowercase().contains("annotations"),
+        !east.ask(["problem", "list"]).await.to_string().to_lowercase().contains("annotations"),
         "one cluster may set it alone"
     );
 

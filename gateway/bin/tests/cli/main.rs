@@ -41,40 +41,6 @@ fn commands() -> Vec<String> {
 }
 
 #[test]
-fn legacy_command_names_work_but_are_hidden_from_help_and_completions() {
-    for (former, present) in [
-        ("clusters", "cluster list"),
-        ("audit", "audit list"),
-        ("proxies shop/a --view", "sidecar show shop/a"),
-        ("log shop/a --all", "access-log enable shop/a --all"),
-        ("cluster unfence a", "cluster fence a --undo"),
-        ("cluster fence a --why b", "cluster fence a --reason b"),
-        ("ca keepers --voters", "ca set-keepers --undo"),
-        ("ca rotate --abort", "ca rotate --undo"),
-        ("ca pending --export a", "csr list --out a"),
-        ("setup undo --print", "setup --undo --dry-run"),
-        ("inject /nowhere.yaml", "inject -f /nowhere.yaml"),
-        ("install --print -f /nowhere.yaml", "install --dry-run --values /nowhere.yaml"),
-        ("proxy redirect --all --print", "proxy redirect --all --dry-run"),
-    ] {
-        let [output, expected] = [former, present].map(|command| isthmus(&format!("--admin unix:/nowhere {command}")));
-        assert_ne!(output.status.code(), Some(2), "{former}: {}", stderr(&output));
-        assert_eq!(output, expected, "{former}");
-    }
-    for command in commands().into_iter().chain([String::new()]) {
-        let help = stdout(&isthmus(&format!("{command} --help")));
-        assert!(!help.to_lowercase().contains("former spelling"), "{command}: {help}");
-    }
-    for shell in ["bash", "zsh", "fish"] {
-        let completions = stdout(&isthmus(&format!("completion {shell}")));
-        assert!(
-            ["unfence", "proxies", "keygen", "--abort"].iter().all(|former| !completions.contains(former)),
-            "{shell}"
-        );
-    }
-}
-
-#[test]
 fn help_examples_are_not_wrapped_in_a_narrow_terminal() {
     for command in commands().into_iter().chain([String::new()]) {
         let [narrow, wide] = ["40", "100"].map(|columns| {

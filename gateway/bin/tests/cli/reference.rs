@@ -13,7 +13,7 @@ const INTRODUCTION: &str = "\
 # Commands
 
 This page is the output of `isthmus COMMAND -h`; `just reference` writes it. The options of the first block apply to
-all commands, in any position. The [spellings of earlier releases](versions.md#former-spellings) still work.
+all commands, in any position.
 ";
 
 /// The help of a command, without the parts that every command has.

@@ -19,15 +19,12 @@ Examples:
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The manifest; - for standard input
-    #[arg(short, long, value_name = "FILE", required_unless_present = "bare")]
-    file: Option<PathBuf>,
-    /// Earlier releases took the manifest without -f.
-    #[arg(hide = true, conflicts_with = "file")]
-    bare: Option<PathBuf>,
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
 }
 
 pub(crate) async fn run(gateway: &AdminClient, args: &Args) -> Result<(), CliError> {
-    let file = args.file.as_ref().or(args.bare.as_ref()).expect("the parser requires one of them");
+    let file = &args.file;
     let named = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", file.display()));
     let text = read(file).map_err(|error| named(&error))?;
     // Octal numbers are parsed as in kubectl: `defaultMode: 0400`.

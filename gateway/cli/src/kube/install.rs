@@ -80,7 +80,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// A file with values of the Helm chart; later files take precedence
-    #[arg(long, short_alias = 'f', value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     values: Vec<PathBuf>,
     /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
     #[arg(long, value_name = "PATH=VALUE")]
