@@ -49,8 +49,7 @@ overload_protection: true
 #     clusters: [zurich]
 # On Kubernetes: a diverted Service lists the gateways before it needs them. Cilium up to 1.17 needs false (docs/how-to/platforms.md).
 standby_endpoints: true
-# Pods of other clusters keep their real addresses (docs/how-to/databases.md#real-addresses). Default: false, unless the cluster joined
-# before version 0.3.0.
+# Pods of other clusters keep their real addresses (docs/how-to/databases.md#real-addresses). Default: false.
 # flat_network: true
 # Only the pods in these networks keep their real addresses. Each network names its cluster.
 # pod_networks: {10.65.0.0/17: us-west}
@@ -91,16 +90,15 @@ control_socket:
 advertise: 203.0.113.7:15443
 # Paths that are not direct (docs/how-to/nat.md).
 east_west:
-  # An HTTP proxy for connections to other clusters. Default: HTTPS_PROXY, after a direct connection has failed, unless the cluster
-  # joined before version 0.3.0.
+  # An HTTP proxy for connections to other clusters. Default: HTTPS_PROXY, after a direct connection has failed.
   proxy: http://proxy.example.com:3128
   # A file with USER:PASSWORD for that proxy. It is read for each connection.
   proxy_credentials: /etc/isthmus/proxy-login
   # Pass connections of other clusters on to members that they cannot dial. Default: true.
   relay: true
-  # Attach to relays if a member cannot dial this gateway. Default: true, unless the cluster joined before version 0.3.0.
+  # Attach to relays if a member cannot dial this gateway. Default: true.
   relayed: true
-  # How sidecars reach other clusters: auto, direct or gateway. Default: auto, or direct if the cluster joined before version 0.3.0.
+  # How sidecars reach other clusters: auto, direct or gateway. Default: auto.
   sidecars: auto
 # The addresses or networks of load balancers that must send the PROXY protocol (docs/how-to/load-balancers.md). Default: none.
 proxy_protocol:

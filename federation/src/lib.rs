@@ -10,7 +10,7 @@
 //! | `member` | founding, joining, restoring and recovering a federation; signing of gateway certificates |
 //! | `node` | one running replica, assembled from these parts |
 //! | `own_identity` | renews the gateway's certificates, also after a long absence |
-//! | `addresses`, `affinity`, `exports`, `publish`, `signing` | tasks: release addresses, switch the affinity hash, write exports, build the view, require signatures |
+//! | `addresses`, `exports`, `migration`, `publish` | tasks: release addresses, write exports, convert a stored registry, build the view |
 //!
 //! A join: [`member::join()`] (newcomer) → `member::admission` (federation) → [`raft::propose`] → `Registry::apply` →
 //! `member::custody` (certificates) → [`raft::membership`] (learner, then voter). A catalog change: [`exports`] →
@@ -20,15 +20,14 @@
 //! quorum.
 
 pub mod addresses;
-pub mod affinity;
 pub mod exports;
 pub mod member;
+pub mod migration;
 pub mod node;
 pub mod own_identity;
 pub mod publish;
 pub mod raft;
 pub mod rpc;
-pub mod signing;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 #[cfg(test)]

@@ -86,7 +86,7 @@ impl Handle {
         self.0.propose(command).await
     }
 
-    /// Proposes a command that a person has run. The audit log names that person once all gateways have protocol 7.
+    /// Proposes a command that a person has run. The audit log names that person.
     ///
     /// # Errors
     /// [`ProposeError`].

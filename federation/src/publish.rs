@@ -49,8 +49,6 @@ pub struct ViewInputs {
     pub residency: Arc<DataResidency>,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
-    /// Whether exported services use the portable hash for session affinity.
-    pub has_portable_affinity: watch::Receiver<bool>,
     /// Set while the gateway knows that other clusters refuse it.
     pub shut_out: watch::Receiver<Option<ShutOut>>,
     /// The committed state.
@@ -124,7 +122,6 @@ impl ViewInputs {
             has_brownout_failover: self.has_brownout_failover,
             has_overload_protection: self.has_overload_protection,
             residency: self.residency.clone(),
-            has_portable_affinity: *self.has_portable_affinity.borrow_and_update(),
             forwarders: self.forwarders.clone(),
             agreement,
             shut_out: *self.shut_out.borrow_and_update(),
@@ -150,7 +147,6 @@ impl ViewInputs {
             changed = self.status.changed() => changed,
             // These inputs end when their values are final.
             Ok(()) = self.shut_out.changed() => Ok(()),
-            Ok(()) = self.has_portable_affinity.changed() => Ok(()),
         };
         changed.is_ok()
     }

@@ -10,7 +10,6 @@
 //! | [`leadership`], [`election`], [`membership`] | eligibility to lead; elections; learners and voters |
 //! | [`network`], [`service`] | outgoing and incoming Raft messages |
 
-pub(crate) mod attribution;
 mod batch_limit;
 pub mod clocks;
 pub mod codec;

@@ -3,6 +3,7 @@
 //! The order matters: bind the listeners whose addresses others know, establish membership, start the replica, then the
 //! readers of the view, and report readiness last.
 
+mod direct_only;
 mod enroll;
 mod history;
 mod infrastructure;
@@ -20,12 +21,12 @@ use enroll::{enroll, join_again};
 use futures_util::future::OptionFuture;
 use infrastructure::watch_infrastructure;
 use inputs::{
-    bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings, watch_certificates,
-    watch_services, watch_shut_out,
+    bind_east_west, data_plane, replica_options, view_inputs, vip_bindings, watch_certificates, watch_services,
+    watch_shut_out,
 };
 use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
-use isthmus_federation::own_identity::OwnIdentity;
+use isthmus_federation::own_identity::{OwnIdentity, PeerDialOptions};
 use isthmus_federation::{Handle, LocalReplica, publish, serve};
 use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
 use isthmus_model::view::View;
@@ -168,6 +169,7 @@ impl RunningGateway {
         let connector = GatewayConnector::new(&config);
         let paths = PathTable::default();
         let mut member = enroll(&config, east_west.local_addr(), join, pod.as_ref(), &connector).await?;
+        let (config, connector) = direct_only::apply_defaults(config, connector, &member.data)?;
         let admin = retry_while_in_use(async || AdminServer::bind(&config).await).await?;
         let control_socket = config.control_socket.as_ref().map(control::bind).transpose().context("control_socket")?;
 
@@ -178,7 +180,7 @@ impl RunningGateway {
         let replica = LocalReplica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
         let standing = own_identity.membership_status();
-        let ways = readmission_paths(&config, &member, &connector)?;
+        let ways = PeerDialOptions { connectors: connector.join_connectors(), peers: config.join.peers.clone() };
         tasks.spawn(own_identity.run(handle.clone(), ways, shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
@@ -189,7 +191,7 @@ impl RunningGateway {
         let (peer_table, peers) = watch::channel(Arc::default());
         start_registry_tasks(&handle, member.node, (&config, &catalog, &peers), &tasks, &shutdown);
         let shut_out = watch_shut_out(standing.clone(), identity.clone());
-        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health, shut_out)?;
+        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health, shut_out);
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 
@@ -199,7 +201,7 @@ impl RunningGateway {
         let context = GatewayContext::new(config, plane, quotas, paths, tasks, shutdown);
         let bound = [east_west.local_addr(), control.local_addr()];
         let PathComponents { relay, dialed, outbound } =
-            context.start_path_discovery((&member, &handle), peer_table, connector, bound, pod.as_ref())?;
+            context.start_path_discovery((&member, &handle), peer_table, connector, bound, pod.as_ref());
         let replicating = handle.clone();
         let state = AdminState {
             config: context.config.clone(),

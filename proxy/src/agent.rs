@@ -74,7 +74,7 @@ pub struct AgentConfig {
     pub second_address: Option<IpAddr>,
     /// The file that stores the identity. Not used with [`BootstrapAuth::User`], which is valid after a restart too.
     pub identity_file: Option<PathBuf>,
-    /// Whether the view must include the hosts outside the federation.
+    /// Whether the workload may call only the listed hosts outside the federation.
     pub external_hosts: bool,
 }
 
@@ -337,22 +337,8 @@ impl Agent {
 
     /// Returns the lowest version of the rule format that can express the policies in the published view.
     fn rules_form(&self) -> u32 {
-        let view = self.published.borrow().clone();
-        let tokens = if view.authentications.is_empty() { 0 } else { isthmus_wire::view::TOKENS_FORM };
-        let plugins = if view.plugins.is_empty() { 0 } else { isthmus_wire::view::PLUGINS_FORM };
-        let lists_callers = view.services.values().any(|service| service.export_to.is_some());
-        let callers = if lists_callers { isthmus_wire::view::EXPORT_TO_FORM } else { 0 };
-        let is_confined = view.services.values().any(|service| service.confinement.is_some());
-        view.authorizations
-            .values()
-            .map(|policy| policy.says.form())
-            .chain((!view.guarded.is_empty()).then_some(isthmus_wire::view::DIRECT_POLICIES_FORM))
-            .chain(is_confined.then_some(isthmus_wire::view::RESIDENCY_FORM))
-            .max()
-            .unwrap_or(0)
-            .max(tokens)
-            .max(plugins)
-            .max(callers)
+        let is_guarding = !self.published.borrow().guarded.is_empty();
+        if is_guarding { isthmus_wire::view::DIRECT_POLICIES_FORM } else { 0 }
     }
 
     fn on_attached(&mut self, gateway: &ControlAddr) {

@@ -95,7 +95,7 @@ impl Gateway {
         let quotas = Quotas::new(status.clone());
         let paths = PathTable::default();
         let sources = SidecarSources::default();
-        let settings = PathSettings::new(config, true, config.listen.control);
+        let settings = PathSettings::new(config, config.listen.control);
         let connector = GatewayConnector::new(config).without_environment_proxy();
         let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct_connector())
             .with_siblings(config.cluster.clone(), member.siblings.clone());
@@ -137,7 +137,6 @@ impl Gateway {
             has_flat_network: false,
             has_brownout_failover: true,
             has_overload_protection: true,
-            has_portable_affinity: fixed(true),
             shut_out: fixed(None),
             health_path: None,
             residency: self.member.config.data_residency.clone(),

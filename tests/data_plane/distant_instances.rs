@@ -24,7 +24,6 @@ use crate::federation::{
     ANY_PORT, Federation, HOST, Outbound, TCP, Workload, app, distant_gateway, echo, metrics, naming_gateway, remote,
     request, reviews, status,
 };
-use crate::first_word::{Turn, turning};
 
 const NAMES: [&str; 4] = ["one", "two", "three", "four"];
 /// Enough to tell equal shares from others.
@@ -40,13 +39,10 @@ struct Clusters {
 /// An offer of the first workloads.
 fn offer(gateway: SocketAddr, west: &[Workload]) -> RemoteBackend {
     let backend = remote("us-west", OtherRegion, gateway);
-    let mut cluster = (*backend.cluster).clone();
-    cluster.gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     let mut ids: Vec<SidecarId> = west.iter().map(|workload| SidecarId::of(workload.address)).collect();
     ids.sort();
     let count = u32::try_from(west.len()).expect("few");
     RemoteBackend {
-        cluster: Arc::new(cluster),
         capacity: Capacity { ready: count, total: count },
         sidecars: Arc::new([SidecarGroup { variant: None, ids }]),
         ..backend
@@ -177,21 +173,6 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
         }
     });
     address
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn old_sidecars_that_reject_per_instance_sni_are_still_reached() {
-    let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
-    // As those of version 0.1.0 do.
-    let refusing = turning(&federation, Turn::Away).await;
-    let gateway = turning_gateway(&west, move |name| name.starts_with("is--one-").then_some(refusing)).await;
-    let caller = async || federation.outbound("us-east", reviews(vec![], vec![offer(gateway, &west)])).await;
-    let east = caller().await;
-    for _ in 0..50 {
-        instance(&request(east.address, "POST", "/", "", "body").await);
-    }
-    let east = caller().await;
-    connect_via_proxy(east.address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
 }
 
 #[tokio::test(start_paused = true)]

@@ -337,8 +337,6 @@ fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> 
         east_west: *address,
         reach: Reach::Up,
         has_health_stream: true,
-        supports_affinity: false,
-        can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
         is_refusing: false,

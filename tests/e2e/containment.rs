@@ -152,9 +152,9 @@ fn set_export() -> Command {
     Command::SetExport { service: "shop/details".parse().expect("valid"), export: export() }
 }
 
-/// The protocol versions and capabilities of a gateway that can read an audit trail with users, as this one has.
+/// The protocol versions of the last release.
 fn spoken() -> Option<Spoken> {
-    Some(Spoken { earliest: 3, latest: 7, capabilities: 1, software: "0.5.0".to_owned() })
+    Some(Spoken { earliest: 3, latest: 7, software: "0.5.0".to_owned() })
 }
 
 /// A candidate's message, from the node of that id.

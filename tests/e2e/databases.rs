@@ -95,7 +95,7 @@ async fn each_headless_instance_has_a_dns_name_and_a_stable_address() {
     let (works, text) = explain(&east, 7).await;
     assert!(!works && text.contains("us-west has no ready instance db-7"), "{text}");
 
-    // A cluster that joined with an earlier version keeps using the real IPs of remote instances, and reports that as a
+    // A cluster that is direct only keeps using the real IPs of remote instances, and reports that as a
     // problem.
     east.crash().await;
     let file = fs::read_to_string(east.path("data/node.json")).expect("readable");

@@ -34,8 +34,6 @@ struct RemoteGateway {
     #[generator(0..3_u8)]
     reach: u8,
     ejected: bool,
-    /// Whether the gateway forwards sessions to the sidecar that they name.
-    can_select_sidecar: bool,
 }
 
 /// Another cluster's export of the service.
@@ -170,8 +168,6 @@ impl Offer {
                     east_west,
                     reach,
                     has_health_stream: true,
-                    supports_affinity: way > 0,
-                    can_select_sidecar: found.can_select_sidecar,
                     fallbacks: Vec::new(),
                     is_indirect: false,
                     is_refusing: false,
@@ -197,8 +193,7 @@ impl Offer {
     }
 }
 
-/// Asserts that each remote sidecar appears once, behind a gateway that knows sidecars, and a healthy one if there is
-/// any.
+/// Asserts that each remote sidecar appears once, behind a healthy gateway if there is any.
 fn sidecars_are_right(world: &World, plan: &LocalityPlan) {
     let mut seen = HashSet::new();
     for destination in plan.levels.iter().flat_map(|level| &level.destinations) {
@@ -207,18 +202,14 @@ fn sidecars_are_right(world: &World, plan: &LocalityPlan) {
         let chosen = gateways.iter().find(|gateway| gateway.east_west == *east_west).expect("one of them");
         let is_well = |gateway: &&&GatewayEndpoint| {
             let key = UpstreamKey::Remote(backend.cluster.name.clone(), gateway.east_west, Selection::ALL);
-            gateway.can_select_sidecar && gateway.reach != Reach::Down && !world.is_ejected(&key)
+            gateway.reach != Reach::Down && !world.is_ejected(&key)
         };
         match selection {
             Selection::Sidecar { id, .. } => {
-                assert!(
-                    chosen.can_select_sidecar && seen.insert((backend.cluster.name.clone(), *id)),
-                    "{destination:?}"
-                );
+                assert!(seen.insert((backend.cluster.name.clone(), *id)), "{destination:?}");
                 assert!(is_well(&chosen) || !gateways.iter().any(|gateway| is_well(&gateway)), "{destination:?}");
             }
-            Selection::Plain { .. } => assert!(chosen.can_select_sidecar, "{destination:?}"),
-            Selection::Any { .. } | Selection::Instance(_) => {}
+            Selection::Plain { .. } | Selection::Any { .. } | Selection::Instance(_) => {}
             Selection::Exactly(_) => unreachable!("only a session that moves asks for {destination:?}"),
         }
     }

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isthmus_federation::protocol::{LATEST, in_use};
 use isthmus_identity::sha256;
 use isthmus_model::fixture::{self, FOUNDER};
 use isthmus_model::registry::command::Command;
@@ -34,7 +33,7 @@ fn the_leader_drops_expired_keys_that_hold_a_cluster_at_its_limit() {
         }
         advance(Duration::from_secs(3_600)).await;
         assert!(handle.propose(request(accepted)).await.is_err());
-        assert!(in_use(&handle.registry().borrow()) < LATEST, "no key has expired");
+        assert!(handle.registry().borrow().denied().len() >= DENIED_BY_ITSELF_MAX, "no key has expired");
 
         world.hosts[0].skew.store(EXPIRED_AFTER_SECS, Ordering::Relaxed);
         world.see(0, "an empty deny list", |registry| registry.denied().is_empty()).await;

@@ -293,7 +293,6 @@ impl Host {
                 has_flat_network: false,
                 has_brownout_failover: true,
                 has_overload_protection: true,
-                has_portable_affinity: watch::channel(true).1,
                 shut_out: watch::channel(None).1,
                 health_path: None,
                 residency: Default::default(),

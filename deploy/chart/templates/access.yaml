@@ -264,7 +264,7 @@ spec:
       expression: >-
         variables.parts.map(parts, parts.size() == 2 && parts[1].contains('# END isthmus\n')
         ? parts[0] + parts[1].split('# END isthmus\n', 2)[1] : parts.join('# BEGIN isthmus'))
-    # Version 0.2.0 writes the block without a cache, and 0.3.0 without `denial`.
+    # A stored block may lack the cache, or `denial`.
     - name: block
       expression: >-
         '^clusterset[.]local(:[0-9]+)? [{]\n    errors\n(    bind [^\n]+\n)?    forward [.] [0-9a-f.:]+\n(    cache 5 [{]\n        serve_stale 50m\n(        denial 9984 5 0\n)?    [}]\n)?[}]\n$'

@@ -20,13 +20,7 @@ spec:
   ports:
     - name: tls
       targetPort: east-west
-{{- if .Values.eastWest.port }}
       port: {{ .Values.eastWest.port | toJson }}
-{{- end }}
-{{- if not .Values.eastWest.port }}
-      # For `helm upgrade --reuse-values` from version 0.2.0.
-      port: 15443
-{{- end }}
 {{- if .Values.eastWest.nodePort }}
       nodePort: {{ .Values.eastWest.nodePort | toJson }}
 {{- end }}

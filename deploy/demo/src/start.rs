@@ -193,7 +193,7 @@ mod tests {
             heard_at: None,
             heard_ago_ms: None,
             round_trip_us: None,
-            advertised: None,
+            advertised: Vec::new(),
             path: None,
         };
         api::Cluster {
@@ -202,7 +202,7 @@ mod tests {
             proximity: Proximity::OtherRegion,
             reach,
             administrator: false,
-            role: None,
+            role: isthmus_model::registry::token::ClusterRole::Keeper,
             terms: Default::default(),
             draining_since: None,
             evacuated_percent: 0,

@@ -52,7 +52,7 @@ fn endorsement_in(csr: &[u8]) -> Option<Vec<u8>> {
     BASE64.decode(signature.as_bytes()).ok()
 }
 
-/// Whether `requests` carry an endorsement, valid or not. Those of joins, and of version 0.4.0, carry none.
+/// Whether `requests` carry an endorsement, valid or not. Those of joins carry none.
 #[must_use]
 pub fn has_endorsement(requests: &Requests) -> bool {
     endorsement_in(&requests.gateway.0).is_some()

@@ -80,7 +80,7 @@ pub fn found(federation: FederationDomain, founder: Introduction) -> Command {
     }
 }
 
-/// Rewrites a `Found` command as version 0.2.0 issues it, so that the registry has neither roles nor signatures.
+/// Rewrites a `Found` command to the form in old logs, so that the registry has neither roles nor signatures.
 pub fn disable_roles(founding: &mut Option<Command>) {
     if let Some(Command::Found { with_roles, .. }) = founding {
         *with_roles = false;

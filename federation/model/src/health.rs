@@ -1,4 +1,7 @@
 //! The state that gateways exchange outside Raft: liveness, capacity, and the paths between them.
+//!
+//! A cluster's own report may add identities to its committed export, but never an export. Health belongs to an
+//! instance within one service, and a check that has not run has not passed.
 
 pub mod drain;
 pub mod export_writer;
@@ -68,12 +71,6 @@ pub struct PeerHealth {
     /// The identities that answer for the services that its cluster exports.
     #[serde(skip)]
     pub servers: OrdMap<ServiceName, ReportedServers>,
-    /// Whether it supports session affinity: it sends all sessions of a client group to one instance.
-    #[serde(default, rename = "keeps_clients")]
-    pub supports_affinity: bool,
-    /// Whether it forwards a session to the sidecar that the session names.
-    #[serde(default, rename = "knows_sidecars")]
-    pub can_select_sidecar: bool,
     /// The latest gateway-to-gateway protocol version that it supports; 0 if it has not reported one.
     #[serde(default)]
     pub protocol: u32,
@@ -86,13 +83,13 @@ pub struct PeerHealth {
     /// The typical round-trip time to the peer, as of its last message.
     #[serde(skip)]
     pub round_trip: Option<Duration>,
-    /// The peer's reachability report; `None` if the peer runs version 0.2.0.
+    /// The peer's reachability report; `None` unless it has sent one on its own stream.
     #[serde(skip)]
     pub links: Option<Arc<ReachabilityReport>>,
     /// The source addresses of the peer's sidecars, if the peer is in the local cluster.
     #[serde(skip)]
     pub sidecar_sources: Arc<BTreeSet<IpAddr>>,
-    /// The peer's activity flags; `None` if the peer is older than version 0.4.0.
+    /// The peer's activity flags; `None` until it has reported.
     #[serde(skip)]
     pub activity: Option<Activity>,
     /// The peer's latest signed health summary.
@@ -108,12 +105,6 @@ impl PeerHealth {
     #[must_use]
     pub fn has_health_stream(&self) -> bool {
         self.reach == Reach::Up && self.heard_through.is_none()
-    }
-
-    /// Whether the peer runs an older version that watches all gateways and does not support hubs.
-    #[must_use]
-    pub fn is_outdated(&self) -> bool {
-        self.heard_at.is_some() && self.activity.is_none()
     }
 }
 
@@ -162,8 +153,7 @@ pub struct ReachabilityReport {
     pub connected: OrdMap<NodeId, PeerReachability>,
     /// The members that the reporter cannot dial.
     pub undialable: BTreeSet<NodeId>,
-    /// The members that the reporter does not see as up. Sent only to gateways of the same cluster and to older
-    /// versions.
+    /// The members that the reporter does not see as up. Sent only to gateways of the same cluster.
     pub absent: BTreeSet<NodeId>,
 }
 
@@ -176,8 +166,6 @@ pub struct PeerReachability {
     pub is_dialed: bool,
     /// Whether the peer uses the reporter as a hub.
     pub is_hub_client: bool,
-    /// Whether the reporter or the peer runs a version without summaries.
-    pub is_outdated: bool,
     /// The peer's summary, if the peer uses the reporter as a hub.
     pub summary: Option<SignedSummary>,
 }

@@ -29,3 +29,6 @@ pub mod rules;
 pub mod service;
 pub mod value;
 pub mod view;
+
+/// The only earlier release whose gateways and sidecars work beside this one. Older ones are upgraded to it first.
+pub const LAST_RELEASE: &str = "0.5.0";

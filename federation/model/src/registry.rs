@@ -17,6 +17,7 @@ pub mod exposure;
 pub mod former_role;
 pub mod import;
 mod keepers;
+mod legacy;
 mod maintenance;
 pub mod merge;
 pub mod node;
@@ -92,20 +93,19 @@ pub struct Federation {
     /// The time of the last restore or takeover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<UnixMillis>,
-    /// The clusters' roles. Since protocol 5.
+    /// The clusters' roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roles: Option<roles::Roles>,
-    /// The roles to which guests are promoted once another cluster has connected to them successfully. Since protocol
-    /// 5.
+    /// The roles to which guests are promoted once another cluster has connected to them successfully.
     #[serde(default, skip_serializing_if = "roles::Roles::is_empty")]
     pub promised_roles: roles::Roles,
-    /// The takeovers that led to this registry, oldest first. Since protocol 5.
+    /// The takeovers that led to this registry, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forks: Vec<takeover::Fork>,
-    /// The declaration that was applied last. Since protocol 5.
+    /// The declaration that was applied last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declaration: Option<declaration::Declaration>,
-    /// The clusters' terms. Since protocol 6.
+    /// The clusters' terms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terms: Option<terms::TermsByCluster>,
 }
@@ -131,20 +131,24 @@ pub struct Registry {
     withdrawn: OrdMap<ClusterName, OrdMap<TokenId, UnixMillis>>,
     /// The deny list of keys.
     denied: OrdMap<Digest, Denied>,
-    /// Whether [`Command::ForgetExpiredKeys`] was ever applied, so that the log may contain it. Since protocol 7.
+    /// Whether [`Command::ForgetExpiredKeys`] was ever applied. Nothing reads it, but it is part of every snapshot,
+    /// which replicas compare byte by byte.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_forgotten_keys: bool,
-    /// Whether an audit record has ever named a person, so that the log may contain attributions. Since protocol 7.
+    /// Whether an audit record has ever named a person. It is kept for the same reason.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_attributions: bool,
-    /// The keys that are about to be denied. Since protocol 6.
+    /// The latest [protocol](Command::protocol) of any applied command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocol: Option<u32>,
+    /// The keys that are about to be denied.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     retiring: OrdMap<Digest, removal::RetiringKey>,
     /// Clusters that left or were fenced.
     departed: OrdMap<ClusterName, Departure>,
     /// Draining clusters, with the time at which each drain began.
     draining: OrdMap<ClusterName, UnixMillis>,
-    /// Evacuated clusters, with the percentage of their calls that goes elsewhere. Since protocol 5.
+    /// Evacuated clusters, with the percentage of their calls that goes elsewhere.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     evacuated: OrdMap<ClusterName, u8>,
     audit: Vector<AuditRecord>,
@@ -272,6 +276,12 @@ impl Registry {
         self.now
     }
 
+    /// The protocol that a replica needs for the log, if the last release's is not enough.
+    #[must_use]
+    pub fn protocol(&self) -> Option<u32> {
+        self.protocol
+    }
+
     /// The version of this state.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
@@ -297,11 +307,12 @@ impl Registry {
         let signature = self.check_signature(entry)?;
         let outcome = self.apply_with_attribution(entry, at)?;
         self.now = at;
+        self.protocol = self.protocol.max(entry.command.protocol());
         signature.into_iter().for_each(|(node, accepted)| self.record_replay_window(node, accepted));
         // A repeated redemption also returns `Admitted`, but changes nothing.
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;
-            if entry.command.needs_protocol_6() {
+            if entry.command.begins_terms() {
                 self.enable_terms();
             }
         }
@@ -369,6 +380,7 @@ impl Registry {
             Command::RequireSignatures => Ok(self.require_signatures(origin, at)),
             Command::SetKeepers { clusters } => self.set_keepers(origin, clusters, at),
             Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
+            Command::RecordRoles { voting } => Ok(self.record_roles(origin, voting, at)),
             Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
             Command::Declare { declaration, gateway } => self.apply_declaration((origin, gateway), declaration, at),
             Command::SetTerms { cluster, change } => self.set_terms(origin, cluster, change, at),

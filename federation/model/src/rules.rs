@@ -43,6 +43,8 @@ use crate::service::AppProtocol;
 /// supports, and gets only rules that this version can express. Otherwise it would ignore unknown conditions, and admit
 /// more than a policy allows.
 pub const FORM: u32 = 9;
+/// The form of the [last release](crate::LAST_RELEASE). Gateways and sidecars refuse a peer with an earlier one.
+pub const EARLIEST_FORM: u32 = 8;
 
 /// Route kinds in order of precedence: the Gateway API's, then Istio's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -295,7 +295,7 @@ pub struct Export {
     pub identities: BTreeSet<WorkloadName>,
     /// Whether the exporting cluster's gateway may terminate TLS on behalf of instances without a sidecar.
     pub terminated: bool,
-    /// The service's other settings; `None` for the defaults. Since protocol 4.
+    /// The service's other settings; `None` for the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Arc<ExportedOptions>>,
 }
@@ -353,7 +353,7 @@ impl Export {
 
     /// Whether any setting requires protocol version 5.
     #[must_use]
-    pub fn needs_protocol_5(&self) -> bool {
-        self.settings.as_ref().is_some_and(|settings| settings.needs_protocol_5())
+    pub fn steers(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.steers())
     }
 }

@@ -31,7 +31,7 @@ use super::data_dir::IndirectPaths;
 use super::rate_limit::FailureLimiter;
 use crate::raft::lineage::BootstrapTrust;
 use crate::raft::propose::{LeaderChecks, ProposeError, Proposer};
-use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
+use crate::raft::protocol::{self, Spoken};
 use crate::raft::status::RegistryStatus;
 use crate::rpc::caller;
 use crate::rpc::greet::{GreetingResult, send_greeting};
@@ -78,7 +78,7 @@ impl JoinService {
     async fn admit_gateway(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::from_wire(request.spoken.clone());
-        let Newcomer { id, secret_hash, mut introduction } = Newcomer::from_request(request)?;
+        let Newcomer { id, secret_hash, introduction } = Newcomer::from_request(request)?;
         let cluster = introduction.cluster.clone();
         let gateway = introduction.gateway.clone();
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
@@ -88,19 +88,6 @@ impl JoinService {
         protocol::negotiate(&Spoken::supported(), &own, &spoken, &newcomer)?;
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
-        let leader = self.proposer.local.raft.metrics().borrow().current_leader;
-        let lacks_paths = |leader| self.proposer.local.protocols.is_older_than(leader, ADDRESS_LISTS) == Some(true);
-        if introduction.east_west == NO_ADDRESS && leader.is_some_and(lacks_paths) {
-            // Version 0.2.0 refuses such a join too. Under this leader, the gateway could not record an address later
-            // either.
-            return Err(Status::invalid_argument(
-                "the registry's leader cannot reach a gateway without an address, because its version is too old: upgrade it",
-            ));
-        }
-        if protocol::in_use(&registry) < ADDRESS_LISTS {
-            // The new gateway records its advertised addresses itself, once all gateways support address lists.
-            introduction.advertised.clear();
-        }
         let requests = introduction.requests.clone();
         match self.check_token(&id, &secret_hash, &introduction, from).await {
             // An admitted gateway polls until the root has signed, which costs no write.
@@ -198,12 +185,12 @@ impl JoinService {
     }
 
     /// Returns why the new gateway `id` may use relays by default. `None` for an additional gateway of a cluster that
-    /// joined before relays existed.
+    /// is [direct only](super::data_dir::DataDir::is_direct_only).
     fn indirect_paths_of(&self, registry: &Registry, id: NodeId) -> Option<IndirectPaths> {
         let node = registry.nodes().get(&id)?;
         let is_sibling = node.cluster == self.proposer.cluster;
         let inherited = self.indirect_paths.filter(|own| is_sibling || *own == IndirectPaths::NewFederation);
-        // A cluster upgraded from an older version always has an address, and never a promised role.
+        // A cluster that is direct only always has an address, and never a promised role.
         let is_new = registry.is_first_of_cluster(id)
             || node.east_west == NO_ADDRESS
             || registry.promised_role(&node.cluster).is_some();

@@ -54,7 +54,7 @@ pub struct NodeFile {
     /// join again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
-    /// The reason why the gateway may use relays by default; `None` if its cluster joined before relays existed.
+    /// The reason why the gateway may use relays by default; `None` if its cluster is direct only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub indirect_paths: Option<IndirectPaths>,
     /// The federation metadata that the gateway needs while it has no registry.
@@ -216,14 +216,9 @@ impl DataDir {
         self.path.join("protocols.json")
     }
 
-    /// The path of the file with the times of these versions. It is separate, so that version 0.4.0 can read the other.
+    /// The path of the file with the times of these versions.
     pub(crate) fn protocol_times_path(&self) -> PathBuf {
         self.path.join("protocol-times.json")
-    }
-
-    /// The path of the file that records the switch to the portable affinity hash.
-    pub(crate) fn affinity_path(&self) -> PathBuf {
-        self.path.join("affinity.json")
     }
 
     /// The path of the file with the clusters that have had a root's key.
@@ -256,12 +251,12 @@ impl DataDir {
         Ok(Some(node))
     }
 
-    /// Whether the cluster has joined with version 0.3.0 or later, and so has that version's defaults.
+    /// Whether `node.json` gives no reason for [indirect paths](IndirectPaths), so that only settings turn them on.
     ///
     /// # Errors
     /// As [`read_node`](Self::read_node).
-    pub fn is_new_installation(&self) -> Result<bool, DataDirError> {
-        Ok(self.read_node()?.is_some_and(|file| file.indirect_paths.is_some()))
+    pub fn is_direct_only(&self) -> Result<bool, DataDirError> {
+        Ok(self.read_node()?.is_none_or(|file| file.indirect_paths.is_none()))
     }
 
     /// Writes `node.json`, which makes `node` the directory's owner.

@@ -134,7 +134,10 @@ pub enum EnrollError {
         contact: HostPort,
     },
     /// The contact and this gateway are too many versions apart.
-    #[error("{contact} does not admit this version: {reason}")]
+    #[error(
+        "{contact} does not admit this version: {reason}. A gateway before {} goes to that version first",
+        isthmus_model::LAST_RELEASE
+    )]
     Version {
         /// The contact's address.
         contact: HostPort,

@@ -94,12 +94,11 @@ pub async fn join(
         root: token.root,
         not_after: verified.not_after().into(),
     };
-    // Gateways of version 0.2.0 send neither `seeds` nor `indirect_paths`.
-    if let Ok(seeds) = serde_json::from_slice::<BTreeMap<NodeId, Contact>>(&admission.seeds) {
-        data.write_json(&data.seeds_path(), &seeds)?;
-    }
-    let indirect_paths = serde_json::from_slice(&admission.indirect_paths).ok();
-    let origin = serde_json::from_slice(&admission.origin).unwrap_or_default();
+    let unreadable = |error: serde_json::Error| bad(error.to_string());
+    let seeds: BTreeMap<NodeId, Contact> = serde_json::from_slice(&admission.seeds).map_err(unreadable)?;
+    let indirect_paths = serde_json::from_slice(&admission.indirect_paths).map_err(unreadable)?;
+    let origin = serde_json::from_slice(&admission.origin).map_err(unreadable)?;
+    data.write_json(&data.seeds_path(), &seeds)?;
     newborn.into_member(name, data, admission.node, &certificates, roots, (indirect_paths, origin))
 }
 
@@ -259,12 +258,8 @@ async fn request_admission(
             EnrollError::NoJoins { contact }
         } else if status.code() == Code::FailedPrecondition {
             EnrollError::Version { contact, reason: status.message().to_owned() }
-        } else if status.code() == Code::InvalidArgument && request.east_west.is_empty() {
-            let last =
-                "version 0.2.0 needs an address of this gateway: upgrade the federation, or set `advertise`".to_owned();
-            EnrollError::Unreachable { last }
         } else if was_closed(&status) {
-            // A gateway closes a connection whose SNI names another federation, up to version 0.4.0 without an alert.
+            // A gateway closes a connection whose SNI names another federation.
             let federation = &token.federation;
             EnrollError::Unreachable { last: format!("it closed the connection: is it a gateway of {federation}?") }
         } else {

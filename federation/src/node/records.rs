@@ -119,7 +119,7 @@ pub(super) async fn deny_retired_keys(context: Arc<NodeContext>, proposer: Propo
 }
 
 /// While this gateway is the leader, proposes dropping expired keys from the deny list when they hold a cluster at its
-/// limit. It does not do so earlier, because that would prevent a rollback to version 0.4.0.
+/// limit.
 pub(super) async fn forget_expired_keys(context: Arc<NodeContext>, proposer: Proposer) {
     let mut registry = context.registry.subscribe();
     while registry.wait_for(|registry| registry.denied().len() >= DENIED_BY_ITSELF_MAX).await.is_ok() {

@@ -15,7 +15,6 @@ use super::context::{GreetedPeer, NodeContext};
 use super::file::{self, StartError};
 use super::follow::verified_takeovers;
 use super::supervisor::Supervisor;
-use crate::raft::attribution::is_readable_by_all;
 use crate::raft::lineage::lineage_mark;
 use crate::raft::store;
 use crate::rpc::greet::GreetingResult;
@@ -46,9 +45,6 @@ pub enum TakeoverError {
     /// Another cluster has already taken over.
     #[error("cluster {0} has taken over already, and this gateway will adopt its registry: see `isthmus problem list`")]
     TakenOver(ClusterName),
-    /// A gateway runs a version that could not read the new registry.
-    #[error("a gateway of cluster {0} has a version that cannot follow a takeover: upgrade it, or stop it")]
-    Outdated(ClusterName),
     /// This gateway is not allowed to take over.
     #[error("{0}: take over in a cluster that `isthmus cluster list` shows as a keeper, or restore a backup")]
     Refused(#[from] Refusal),
@@ -93,10 +89,6 @@ pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Resul
     for GreetedPeer { node, peer, answer } in greeted {
         match answer {
             GreetingResult::NoResponse => unresponsive.push(node),
-            // Treat the member as unresponsive: a registry with roles has no outdated members, and a guest must not
-            // block a takeover by posing as one.
-            GreetingResult::Outdated if registry.roles().is_some() => unresponsive.push(node),
-            GreetingResult::Outdated => return Err(TakeoverError::Outdated(peer.cluster)),
             GreetingResult::State(state) if state.lineage == lineage_mark(&registry).0 => {
                 answering.extend(state.takes_part.then_some(node));
                 ahead.extend((state.revision > registry.revision()).then_some(node));
@@ -142,7 +134,7 @@ pub(super) async fn take_over(
         let earlier = whole.audit().clone();
         let mut registry = whole.into_taken_over(signed.clone(), now)?;
         let node = context.node;
-        if let Some(by) = by.filter(|_| is_readable_by_all(&registry, node, &context.peer_protocols, now)) {
+        if let Some(by) = by {
             registry.attribute_records_since(&earlier, &by);
         }
         let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();

@@ -114,8 +114,7 @@ impl WritesInFlight {
         is_majority(voters, |id| registry.nodes().contains_key(id) && !removals.iter().any(|gone| gone.contains(id)))
     }
 
-    /// Waits until no other declaration is in flight, and checks that the one in force is `replaces`. Gateways of
-    /// version 0.4.0 state no condition.
+    /// Waits until no other declaration is in flight, and checks that the one in force is `replaces`, if that is stated.
     pub(crate) async fn reserve_declaration(
         &self,
         replaces: Option<Digest>,

@@ -188,7 +188,7 @@ impl Leadership {
         answers.filter_map(std::future::ready).next().await
     }
 
-    /// Asks one witness. `None` if it does not answer, or speaks protocol 3, which lacks this RPC.
+    /// Asks one witness. `None` if it does not answer.
     async fn ask_witness(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
         let answer =

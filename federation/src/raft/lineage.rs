@@ -6,6 +6,10 @@
 //!
 //! Founding the federation again under the same root also starts a new lineage. The founding time distinguishes the
 //! two, because registries of every version record it.
+//!
+//! A gateway never returns to a lineage that it has left, and one that had a registry never starts with an empty or
+//! foreign one. After a rollback of its data, it leaves the registry: a voter without its acknowledged entries could
+//! make all others lose them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +33,7 @@ use crate::rpc::caller::GatewayCaller;
 
 /// The byte appended to the lineage mark of a registry that a takeover created.
 pub(crate) const TAKEOVER_SUFFIX: u8 = 1;
-/// The answer to a message from a registry that a takeover has replaced. Earlier releases send the same text.
+/// The answer to a message from a registry that a takeover has replaced. Gateways recognize it by its text.
 const TAKEN_OVER: &str = "this registry was taken over";
 /// How long a competing registry is remembered after its last message: longer than its leader's pause after a refusal.
 const COMPETING_REGISTRY_TTL: Duration = Duration::from_secs(15);
@@ -129,7 +133,7 @@ impl LineageCheck {
     }
 
     /// Refuses a caller whose federation has a different founding time, with `FAILED_PRECONDITION` and the remedy.
-    /// Callers before protocol 6 send no founding time.
+    /// A caller without a registry may not know its founding time.
     pub(crate) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
         let ours = self.founded_at();
         if ours.is_none() && self.origin.is_founder {

@@ -12,7 +12,7 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::Trust;
-use isthmus_model::registry::voters::{self, VOTERS_MIN, VoterCandidate, VoterLimits, is_majority};
+use isthmus_model::registry::voters::{self, VOTERS_MIN, VoterCandidate, is_majority};
 use isthmus_runtime::grid::sleep_about;
 use isthmus_settings::registry::Voting;
 use openraft::error::{ClientWriteError, RaftError};
@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::propose::{Local, Proposer};
-use super::protocol::{Protocols, ROLES};
 use super::resignations::Resignation;
 use super::types::Raft;
 use crate::rpc::dial::Dialer;
@@ -158,55 +157,21 @@ impl MembershipView {
 struct VoterEligibility<'a> {
     clusters: BTreeSet<&'a ClusterName>,
     administrators: BTreeSet<&'a ClusterName>,
-    /// The voters change only once each of these clusters has a candidate.
-    required_clusters: BTreeSet<&'a ClusterName>,
     /// The clusters that administrators named to keep the root key.
     keepers: Option<&'a BTreeSet<ClusterName>>,
-    limits: VoterLimits,
+    voters_max: usize,
 }
 
 impl<'a> VoterEligibility<'a> {
-    fn from_registry(registry: &'a Registry, view: &MembershipView, protocols: &Protocols, voters_max: usize) -> Self {
-        let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.is_older_than(*id, ROLES));
+    fn from_registry(registry: &'a Registry, view: &MembershipView, voters_max: usize) -> Self {
+        let voting = view.voting_clusters();
         let mut clusters = registry.clusters();
-        let mut required_clusters = BTreeSet::new();
-        let allows_siblings = if registry.roles().is_some() {
-            clusters.retain(|cluster| registry.role_of(cluster).may_vote());
-            true
-        } else if lacking().any(|lacks| lacks == Some(true)) {
-            // Allow only one voter per cluster: the next leader may run version 0.2.0, which would demote the
-            // additional voters.
-            false
-        } else {
-            // Without roles, every voter receives the root key. So no new cluster gets a vote, unless all voting
-            // clusters depart.
-            let voting = view.voting_clusters();
-            let is_known = |cluster: &ClusterName| {
-                voting.contains(cluster)
-                    || registry
-                        .trust()
-                        .and_then(Trust::keepers)
-                        .is_some_and(|named| named.len() >= VOTERS_MIN && named.contains(cluster))
-            };
-            if registry.members().any(|(id, node)| is_known(&node.cluster) && !view.departing.contains(id)) {
-                clusters.retain(|cluster| is_known(cluster));
-            }
-            // A cluster that lost its vote would never regain it. So its vote must neither move to a second gateway of
-            // another cluster, nor be lost when its gateway is replaced.
-            required_clusters = voting
-                .iter()
-                .filter_map(|cluster| {
-                    registry.nodes().values().map(|node| &node.cluster).find(|known| known == cluster)
-                })
-                .collect();
-            voting.len() < VOTERS_MIN && (view.has_sibling_voters() || lacking().all(|lacks| lacks.is_some()))
-        };
+        clusters.retain(|cluster| registry.may_vote(cluster, &voting));
         Self {
             administrators: clusters.iter().copied().filter(|cluster| registry.is_administrator(cluster)).collect(),
             clusters,
-            required_clusters,
             keepers: registry.trust().and_then(Trust::keepers),
-            limits: VoterLimits { voters_max, allows_siblings },
+            voters_max,
         }
     }
 }
@@ -260,12 +225,6 @@ fn wanted_voters(
     eligibility: &VoterEligibility<'_>,
     view: &MembershipView,
 ) -> BTreeSet<NodeId> {
-    let has_candidate = |cluster: &&ClusterName| {
-        candidates.values().any(|one| one.cluster == **cluster && (one.is_voter || one.eligible))
-    };
-    if view.departing.is_empty() && !eligibility.required_clusters.iter().all(has_candidate) {
-        return BTreeSet::new();
-    }
     let stays = |id: &NodeId| view.answering.contains(id) && !view.stopping.contains(id);
     let mut stopping = view.voters.intersection(&view.stopping).peekable();
     // Scaling a cluster down stops several of its voters at once, which can break the quorum.
@@ -283,8 +242,9 @@ fn wanted_voters(
     if takes_quorum || !view.departing.is_empty() {
         candidates.retain(|id, _| stays(id));
     }
-    let named = eligibility.keepers.and_then(|trusted| trusted_voters(&candidates, trusted, view, eligibility.limits));
-    let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, eligibility.limits));
+    let named =
+        eligibility.keepers.and_then(|trusted| trusted_voters(&candidates, trusted, view, eligibility.voters_max));
+    let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, eligibility.voters_max));
     // Require a responsive majority of the new voters, or joint consensus could be neither completed nor undone.
     if is_majority(&wanted, |id| view.answering.contains(id)) { wanted } else { BTreeSet::new() }
 }
@@ -296,7 +256,7 @@ fn trusted_voters(
     candidates: &BTreeMap<NodeId, VoterCandidate>,
     trusted: &BTreeSet<ClusterName>,
     view: &MembershipView,
-    limits: VoterLimits,
+    voters_max: usize,
 ) -> Option<BTreeSet<NodeId>> {
     let named = candidates.iter().filter(|(_, one)| trusted.contains(&one.cluster));
     let named: BTreeMap<NodeId, VoterCandidate> = named.map(|(id, one)| (*id, one.clone())).collect();
@@ -305,7 +265,7 @@ fn trusted_voters(
     if able.collect::<BTreeSet<_>>().len() < VOTERS_MIN {
         return None;
     }
-    let wanted = voters::next_voters(&named, limits);
+    let wanted = voters::next_voters(&named, voters_max);
     (votes_already || wanted.is_subset(&view.answering)).then_some(wanted)
 }
 
@@ -376,14 +336,8 @@ pub(crate) async fn reconcile_membership(
             // A new leader's registry may lack a removal that it has inherited.
             let is_current = local.in_flight.has_applied_inherited();
             leads.then(|| MembershipView::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(
-                |mut view| {
-                    if registry.roles().is_none() {
-                        // Without roles, a gateway that is reachable only through a relay is never promoted to voter.
-                        let is_relayed = |peer: &RaftPeer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
-                        view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
-                    }
-                    let eligibility =
-                        VoterEligibility::from_registry(&registry, &view, &local.protocols, voting.voters_max);
+                |view| {
+                    let eligibility = VoterEligibility::from_registry(&registry, &view, voting.voters_max);
                     next_step(&members(), &eligibility, &view)
                         .filter(|step| is_current || !matches!(step, MembershipStep::SetVoters(_)))
                 },

@@ -66,11 +66,9 @@ pub(crate) struct Proposer {
 pub(crate) struct LeaderChecks<'a> {
     /// For a redemption: the token's secret.
     pub(crate) token_secret: &'a [u8],
-    /// For a declaration: the [version](super::in_flight::declaration_version) that must still be in force. A condition
-    /// in the command would keep earlier versions from reading the log.
+    /// For a declaration: the [version](super::in_flight::declaration_version) that must still be in force.
     pub(crate) replaces_declaration: Option<Digest>,
-    /// For a user's command: that user. The leader writes it to the log if [all gateways can read
-    /// it](super::attribution).
+    /// For a user's command: that user, for the audit log.
     pub(crate) attribution: Option<&'a Attribution>,
 }
 

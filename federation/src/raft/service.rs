@@ -1,4 +1,6 @@
 //! Incoming Raft messages: checks them against the sender's identity, and passes them to the Raft library.
+//!
+//! A message counts only if it comes from the gateway that it names.
 
 use std::time::Duration;
 
@@ -159,7 +161,8 @@ impl RaftService {
                 self.problems.record(MessageDirection::Incoming, &caller.name(), &apart.to_string());
             },
         )?;
-        if (protocol::OPENING..=LATEST).contains(&format) {
+        // There is no lower bound: the last release labels its first message with its own earliest protocol.
+        if format <= LATEST {
             return Ok(common);
         }
         // The sender assumes that this gateway runs a newer version. After this error, it retries with its earliest

@@ -37,7 +37,7 @@ pub use log::LogStore;
 pub use machine::StateMachine;
 pub(crate) use snapshot::Digests;
 
-/// The layout of the file, since isthmus 0.1.0. Raised when an older version would misread a change.
+/// The layout of the file. Raised when an older version would misread a change.
 const FORMAT: &str = "3";
 
 /// The size of redb's page cache, 1 GiB by default. Reads are rare, and cheap because the kernel caches the file too:

@@ -9,7 +9,6 @@
 //!
 //! The gateways of a cluster may share the address of a load balancer. If the wrong gateway answers, the dialer
 //! connects again with an SNI that names the right one, and the gateway that accepts this connection forwards it.
-//! Earlier versions do not know this SNI. They never share an address, so they never receive it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;

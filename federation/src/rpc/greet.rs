@@ -5,7 +5,6 @@ use std::time::Duration;
 use isthmus_wire::peer::peering_client::PeeringClient;
 use isthmus_wire::peer::{Greeting, ReplicaState};
 use tokio::time::timeout;
-use tonic::Code;
 
 use super::dial::Dialer;
 use super::peer::PeerAddress;
@@ -18,8 +17,6 @@ const RESPONSE_LEN_MAX: usize = 32 << 10;
 /// The result of a greeting.
 pub(crate) enum GreetingResult {
     State(ReplicaState),
-    /// The gateway is up, but its protocol version is below 5 and has no `Greet` call.
-    Outdated,
     NoResponse,
 }
 
@@ -27,7 +24,6 @@ pub(crate) async fn send_greeting(dialer: &Dialer, peer: &PeerAddress, greeting:
     let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(RESPONSE_LEN_MAX);
     match timeout(dialer.link(peer).call_timeout(GREET_TIMEOUT), client.greet(greeting)).await {
         Ok(Ok(state)) => GreetingResult::State(state.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => GreetingResult::Outdated,
         Ok(Err(_)) | Err(_) => GreetingResult::NoResponse,
     }
 }

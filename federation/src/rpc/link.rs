@@ -26,8 +26,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::peer::GatewayKey;
 use super::refusal::Refusals;
@@ -335,11 +335,8 @@ impl LinkBackoff {
 /// If the gateway cannot be reached.
 pub async fn ping(channel: Channel) -> Result<Duration, Status> {
     let sent = Instant::now();
-    match LinkClient::new(channel).ping(Filler::default()).await {
-        // A gateway of protocol 4 responds with UNIMPLEMENTED, which measures the round trip just as well.
-        Err(status) if status.code() != Code::Unimplemented => Err(status),
-        _ => Ok(sent.elapsed()),
-    }
+    LinkClient::new(channel).ping(Filler::default()).await?;
+    Ok(sent.elapsed())
 }
 
 /// Monitors the liveness of a channel's connections, and records the results in the link's shared state.

@@ -62,6 +62,7 @@ fn kind(command: &Command) -> usize {
         | Command::SkipGuests { .. }
         | Command::Declare { .. }
         | Command::Evacuate { .. }
+        | Command::RecordRoles { .. }
         | Command::RequireSignatures => KINDS,
     }
 }
@@ -273,6 +274,13 @@ pub(super) fn protocol_6_entry() -> LogEntry {
     ];
     let batch = commands.map(|command| RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(WriteBatch::new(batch.into())) }
+}
+
+/// An entry with the commands of protocol 8.
+pub(super) fn protocol_8_entry() -> LogEntry {
+    let command = Command::RecordRoles { voting: [valid("us-east")].into() };
+    let entry = RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
 /// [`registry`] after a takeover by its founder.

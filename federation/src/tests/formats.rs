@@ -1,4 +1,4 @@
-//! The formats that isthmus 0.1.0 writes, as files in `tests/fixtures`. This version must read them, and write the same
+//! The formats that releases have written, as files in `tests/fixtures`. This version must read them, and write the same
 //! bytes.
 //!
 //! If a test reports different bytes, the format has changed, and needs a new protocol or store format
@@ -99,7 +99,7 @@ fn head(image: &Encoded) -> Head {
     Head { vote: every::vote(), meta: every::meta(), len: image.bytes.len() as u64, sha256: image.digest }
 }
 
-/// A message as isthmus 0.1.0 sends it to a gateway that it has heard from.
+/// The first message of the last release to a gateway.
 fn message() -> RaftMessage {
     RaftMessage {
         founded_at: None,
@@ -109,13 +109,7 @@ fn message() -> RaftMessage {
         quorum_age_ms: Some(12),
         lineage: vec![7; 32],
         clock_ms: Some(1_800_000_000_000),
-        spoken: Some(isthmus_wire::peer::Spoken {
-            earliest: 2,
-            latest: 3,
-            capabilities: 1,
-            software: "0.1.0".to_owned(),
-        }),
-        // These fields were added later, and are omitted when they are `None`.
+        spoken: Some(isthmus_wire::peer::Spoken { earliest: 3, latest: 7, software: "0.5.0".to_owned() }),
         acknowledged: None,
         last_log: None,
     }
@@ -143,7 +137,7 @@ fn the_format_of_entries_of_protocol_4_is_unchanged() {
 }
 
 #[test]
-fn the_formats_of_protocols_5_and_6_are_unchanged() {
+fn the_formats_of_protocols_5_to_8_are_unchanged() {
     fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
         assert_fixture(name, &serde_json::to_vec(record).expect("serializable"));
         assert_eq!(codec::read::<T>(&fixture(name)).expect("understood"), *record);
@@ -152,6 +146,7 @@ fn the_formats_of_protocols_5_and_6_are_unchanged() {
     check("taken-over.json", &every::registry_after_takeover());
     check("report.json", &every::registry_after_takeover().merge_report(7));
     check("members.json", &every::protocol_6_entry());
+    check("recorded-roles.json", &every::protocol_8_entry());
 }
 
 #[test]
@@ -169,7 +164,7 @@ fn the_format_of_messages_is_unchanged() {
     let answers = [ChunkResponse::Next(262_144), ChunkResponse::Settled(every::vote())];
     assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
-    assert_eq!(Spoken::supported().latest_common_version(&Spoken::from_wire(message.spoken.clone())), Some(3));
+    assert_eq!(Spoken::supported().latest_common_version(&Spoken::from_wire(message.spoken.clone())), Some(7));
     assert_fixture("message.bin", &message.encode_to_vec());
     let piece = SnapshotPiece { message: Some(message), offset: 262_144, data: b"bytes".to_vec() };
     assert_fixture("piece.bin", &piece.encode_to_vec());

@@ -125,7 +125,7 @@ async fn leader_cannot_forge_the_attribution_of_a_command() {
         ("another reason", Some(SignedAttribution { by: because("forged"), ..signed.clone() }.into()), false),
         ("that of another command", first.attribution.clone(), false),
         ("no signature", Some(SignedAttribution { signature: Default::default(), ..signed }.into()), false),
-        ("none, as a leader of 0.4.0 writes it", None, true),
+        ("none, as old entries have", None, true),
     ] {
         let write = RegistryEntry { attribution, ..genuine.clone() };
         let entry = LogEntry { log_id: *at, payload: EntryPayload::Normal(write.into()) };

@@ -197,7 +197,7 @@ async fn send_piece_at(
     let registry = to.handle.registry().borrow().clone();
     let node = to.handle.status().borrow().node;
     let address = PeerAddress::from(&registry.nodes()[&node]);
-    let spoken = Some(Spoken { earliest: 3, latest: 3, capabilities: 1, software: "0.1.0".to_owned() });
+    let spoken = Some(Spoken { earliest: 3, latest: 7, software: "0.5.0".to_owned() });
     let message = RaftMessage { format: 3, body: head.to_string().into_bytes(), spoken, ..RaftMessage::default() };
     let piece = SnapshotPiece { message: Some(message), offset, data: data.to_vec() };
     let mut client = RaftClient::new(

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use super::{Gateway, founder, joined, reviews, set_export};
 
 fn spoken(earliest: u32, latest: u32) -> Option<Spoken> {
-    Some(Spoken { earliest, latest, capabilities: 0, software: "9.0.0".to_owned() })
+    Some(Spoken { earliest, latest, software: "9.0.0".to_owned() })
 }
 
 /// A client of `from` to `to`.
@@ -42,9 +42,12 @@ async fn previous_protocol_is_accepted_and_incompatible_protocol_is_refused_with
     let (_west_place, west) = joined("us-west", &east).await;
     west.stands("replication", |status| status.applied > 0).await;
 
-    // Isthmus 0.1.0 labels its first message as protocol 2, and advertises protocol 3.
-    let reply = vote(&west, &east, 2, spoken(2, 3)).await.expect("an answer");
-    assert_eq!((reply.format, reply.spoken.map(|own| (own.earliest, own.latest))), (3, Some((EARLIEST, LATEST))));
+    // The last release labels its first message with its earliest protocol.
+    let reply = vote(&west, &east, 3, spoken(3, EARLIEST)).await.expect("an answer");
+    assert_eq!(
+        (reply.format, reply.spoken.map(|own| (own.earliest, own.latest))),
+        (EARLIEST, Some((EARLIEST, LATEST)))
+    );
     assert_eq!(vote(&west, &east, LATEST, spoken(LATEST, LATEST + 1)).await.expect("an answer").format, LATEST);
     // A sender that assumed a later version here is refused with the supported range, so that it can retry.
     let mistaken = vote(&west, &east, LATEST + 1, spoken(LATEST, LATEST + 1)).await.expect_err("refused");
@@ -62,9 +65,9 @@ async fn previous_protocol_is_accepted_and_incompatible_protocol_is_refused_with
             LATEST + 2
         )
     );
-    for too_old in [spoken(2, 2), None] {
-        let refused = vote(&west, &east, 2, too_old).await.expect_err("refused");
-        assert!(refused.message().ends_with(": upgrade us-west/gw-1"), "{refused}");
+    for too_old in [spoken(3, EARLIEST - 1), None] {
+        let refused = vote(&west, &east, 3, too_old).await.expect_err("refused");
+        assert!(refused.message().ends_with(": upgrade us-west/gw-1 to 0.5.0 first"), "{refused}");
     }
     west.stop().await;
     east.stop().await;

@@ -149,7 +149,7 @@ pub fn apply_peer_update(
     };
     apply_delta(&mut offered, update)?;
     let ExportedHealth { services, instances, variants, sidecars, servers } = offered;
-    let HealthUpdate { stale, protocol, supports_affinity, can_select_sidecar, activity, .. } = *update;
+    let HealthUpdate { stale, protocol, activity, .. } = *update;
     let activity = activity.map(|peer::Activity { is_rendezvous, has_calls, uses_limits }| Activity {
         is_rendezvous,
         has_calls,
@@ -173,8 +173,6 @@ pub fn apply_peer_update(
         variants,
         sidecars,
         servers,
-        supports_affinity,
-        can_select_sidecar,
         protocol,
         protocol_reports: apply_protocol_reports(known.protocol_reports, &update.protocol_reports),
         activity,

@@ -67,14 +67,13 @@ pub fn encode_changes(
         match (before.and_then(|(old, was)| was.visible_entry(old, node)), watcher.visible_entry(links, node)) {
             (old, new) if old == new => {}
             (_, None) => message.lost.push(node),
-            (old, Some(PeerReachability { relay_round_trip, is_dialed, is_hub_client, is_outdated, summary })) => {
+            (old, Some(PeerReachability { relay_round_trip, is_dialed, is_hub_client, summary })) => {
                 let summary = summary::diff_field(old.and_then(|old| old.summary).as_ref(), summary.as_ref());
                 message.heard.push(peer::Heard {
                     node,
                     attached_us: relay_round_trip.map(saturating_micros),
                     is_dialed,
                     is_client: is_hub_client,
-                    is_outdated,
                     summary,
                 });
             }
@@ -103,62 +102,15 @@ pub fn eq_ignoring_round_trips(old: &ReachabilityReport, new: &ReachabilityRepor
 pub fn apply_delta(known: &ReachabilityReport, message: &peer::Links) -> Result<ReachabilityReport, WireError> {
     let mut connected = known.connected.clone();
     message.lost.iter().for_each(|node| drop(connected.remove(node)));
-    for &peer::Heard { node, attached_us, is_dialed, is_client: is_hub_client, is_outdated, ref summary } in
-        &message.heard
-    {
+    for &peer::Heard { node, attached_us, is_dialed, is_client: is_hub_client, ref summary } in &message.heard {
         let summary =
             summary::apply_field(connected.get(&node).and_then(|known| known.summary.as_ref()), summary.as_deref());
         let relay_round_trip = attached_us.map(|micros| Duration::from_micros(micros.into()));
-        connected.insert(node, PeerReachability { relay_round_trip, is_dialed, is_hub_client, is_outdated, summary });
+        connected.insert(node, PeerReachability { relay_round_trip, is_dialed, is_hub_client, summary });
     }
     field::count("health.links", connected.len().max(message.undialed.len()).max(message.absent.len()), NODES_MAX)?;
     let [undialable, absent] = [&message.undialed, &message.absent].map(|ids| ids.iter().copied().collect());
     Ok(ReachabilityReport { is_relay: message.relays, connected, undialable, absent })
-}
-
-/// Encodes `links` for protocol 5, which sends full lists instead of changes.
-#[must_use]
-pub fn encode_lists(links: &ReachabilityReport, watcher: WatchingGateway) -> peer::Links {
-    let attached = |(node, heard): (&NodeId, &PeerReachability)| {
-        Some(peer::Attached { node: *node, round_trip_us: saturating_micros(heard.relay_round_trip?) })
-    };
-    let attached = links.connected.iter().filter_map(attached).collect();
-    let absent = links.absent.iter().copied().collect();
-    peer::Links {
-        relays: links.is_relay,
-        attached,
-        undialed: watcher.undialed_ids(links),
-        absent,
-        ..peer::Links::default()
-    }
-}
-
-/// Decodes a protocol 5 report, which carries complete lists rather than deltas. Gateways of that protocol monitor all
-/// `members`.
-///
-/// # Errors
-/// As [`apply_delta`].
-pub fn decode_lists(
-    message: &peer::Links,
-    members: impl Iterator<Item = NodeId>,
-) -> Result<ReachabilityReport, WireError> {
-    let mut links = apply_delta(&ReachabilityReport::default(), message)?;
-    let attached = message.attached.iter().map(|one| (one.node, Some(Duration::from_micros(one.round_trip_us.into()))));
-    for (node, relay_round_trip) in
-        members.map(|node| (node, None)).chain(attached).filter(|(node, _)| !links.absent.contains(node))
-    {
-        links.connected.insert(
-            node,
-            PeerReachability {
-                relay_round_trip,
-                is_dialed: relay_round_trip.is_none(),
-                is_hub_client: true,
-                is_outdated: true,
-                summary: None,
-            },
-        );
-    }
-    Ok(links)
 }
 
 /// Converts source addresses to the wire form.
@@ -234,11 +186,6 @@ mod tests {
             ),
             None
         );
-
-        let listed =
-            decode_lists(&encode_lists(&ReachabilityReport { absent: [200].into(), ..old.clone() }, caller), 200..202)
-                .expect("valid");
-        assert_eq!((listed.relay_round_trip(7), listed.connected.len()), (old.relay_round_trip(7), 100));
     }
 
     #[test]

@@ -48,14 +48,8 @@ use crate::error::WireError;
 use crate::field;
 
 pub use apply::apply;
-pub use authentication::FORM as TOKENS_FORM;
-pub use authorization::is_sidecar_too_old;
 pub use difference::difference;
 pub use direct::FORM as DIRECT_POLICIES_FORM;
-pub use export_to::FORM as EXPORT_TO_FORM;
-pub use external::FORM as EXTERNAL_FORM;
-pub use plugins::FORM as PLUGINS_FORM;
-pub use residency::FORM as RESIDENCY_FORM;
 
 /// The most subscriptions that a sidecar keeps (the newest), and so the most that it sends at the start of a stream. A
 /// workload that calls more services than this is itself a proxy.
@@ -96,7 +90,7 @@ pub struct Asked {
     pub workload: Option<WorkloadName>,
     /// The latest version of the rule format that the sidecar understands.
     pub rules_form: u32,
-    /// Whether the sidecar needs the list of external hosts.
+    /// Whether the sidecar's own settings let the workload call only the listed external hosts.
     pub external_hosts: bool,
 }
 

@@ -3,8 +3,7 @@
 use isthmus_model::registry::attribution::UserKind;
 use serde::{Deserialize, Serialize};
 
-/// The request header with an [`ActorClaim`] as JSON. Gateways of 0.4.0 ignore it; they would refuse a field in the
-/// body.
+/// The request header with an [`ActorClaim`] as JSON.
 pub const ACTOR_HEADER: &str = "isthmus-actor";
 
 /// A command's statement about who runs it, and why. The gateway cannot verify it.

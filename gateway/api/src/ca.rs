@@ -106,8 +106,8 @@ pub struct GatewayProgress {
     pub node: NodeId,
     /// Its name.
     pub name: Label,
-    /// Whether the gateway is reachable; null in responses of versions before 0.4.0.
-    pub reach: Option<Reach>,
+    /// Whether the gateway is reachable.
+    pub reach: Reach,
     /// Whether it has reported that it is done.
     pub done: bool,
     /// The root that signed its present certificates, by its key.

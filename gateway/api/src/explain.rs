@@ -8,7 +8,7 @@ use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::rules::http::Scheme;
 use serde::{Deserialize, Serialize};
 
-/// The name of the first step in the explanation of an [`ExternalRequest`]. Version 0.4.0 ignores that request.
+/// The name of the first step in the explanation of an [`ExternalRequest`].
 pub const INGRESS_STEP: &str = "ingress";
 
 /// The call to explain.
@@ -141,6 +141,6 @@ pub enum StepState {
     Good,
     /// The call ends here.
     Bad,
-    /// The step was not tried, or a data plane of an earlier version does not report it.
+    /// The step was not tried.
     Untried,
 }

@@ -259,8 +259,7 @@ pub struct RegistryState {
     pub stale_since: Option<UnixMillis>,
     /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
-    /// Whether gateways sign their registry writes. Signing starts one day after a restore, or after an upgrade from
-    /// 0.1.0.
+    /// Whether gateways sign their registry writes. Signing starts one day after a restore.
     #[serde(default)]
     pub signed: bool,
     /// Problems in replicating it with other gateways, each with its remedy.
@@ -329,8 +328,8 @@ pub struct Cluster {
     pub reach: Reach,
     /// Whether its operators may act on other clusters.
     pub administrator: bool,
-    /// The cluster's role; null in responses of version 0.2.0.
-    pub role: Option<ClusterRole>,
+    /// The cluster's role.
+    pub role: ClusterRole,
     /// The cluster's membership settings, such as its fixed region.
     #[serde(default)]
     pub terms: MembershipTerms,
@@ -376,8 +375,8 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
-    /// The gateway's advertised host names and addresses, possibly none; null in responses of version 0.2.0.
-    pub advertised: Option<Vec<HostPort>>,
+    /// The gateway's advertised host names and addresses, possibly none.
+    pub advertised: Vec<HostPort>,
     /// Whether it is reachable. The gateway that gives this response always is.
     pub reach: Reach,
     /// The path to the gateway, such as `direct` or `through us-east`; null for the responding gateway, and for a

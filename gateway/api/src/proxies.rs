@@ -34,7 +34,7 @@ pub struct Proxy {
     /// The gateway that it is attached to.
     #[serde(default)]
     pub gateway: Option<Label>,
-    /// The version of its software. Missing for those before 0.3.
+    /// The version of its software. Null until it has reported.
     #[serde(default)]
     pub version: Option<String>,
     /// The time since its last message, in milliseconds. Null unless a message is overdue.

@@ -155,9 +155,6 @@ pub struct TokenCreated {
     /// Whether `role` is below the default, because the cluster had no more before it left or was fenced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_former_role: bool,
-    /// Whether the cluster can later change the region that the token sets, because a gateway runs an earlier version.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_region_unbound: bool,
     /// Its expiry.
     pub expires_at: UnixMillis,
 }

@@ -16,7 +16,7 @@ pub struct TrafficReport {
     /// The calls that have a route or a gRPC method, divided by both. These rows have no version and no history.
     #[serde(default)]
     pub operations: Vec<Calls>,
-    /// Gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier version.
+    /// Gateways that did not report, as `cluster/gateway`.
     pub silent_gateways: Vec<String>,
 }
 

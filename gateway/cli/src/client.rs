@@ -68,8 +68,8 @@ impl AdminAddress {
             }
             Self::Context(..) if error.kind() == io::ErrorKind::PermissionDenied => {
                 "With the role `view` in a namespace, add -n NAMESPACE to `top`, `explain` and the lists. `status` needs\n\
-                 the ClusterRole isthmus-reader, `tap` isthmus-tap, and changes need pods/exec in isthmus-system, as\n\
-                 do all commands before version 0.5.0: see docs/how-to/read-access.md."
+                 the ClusterRole isthmus-reader, `tap` isthmus-tap, and changes need pods/exec in isthmus-system:\n\
+                 see docs/how-to/read-access.md."
             }
             Self::Context(..) => {
                 "Check the context's name (`kubectl config get-contexts`), and that the gateways run there\n\

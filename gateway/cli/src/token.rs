@@ -149,11 +149,6 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
         if matches!(request.grant, Grant::Join(_)) {
             notify(describe_role(&created));
         }
-        if created.is_region_unbound {
-            notify(
-                "the cluster can change its region later, because a gateway is not upgraded: see `isthmus problem list`",
-            );
-        }
     }
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))
 }
@@ -174,9 +169,7 @@ pub(crate) fn describe_role(token: &TokenCreated) -> String {
         Some(ClusterRole::Untrusted) => {
             "the cluster is untrusted: it calls only exports whose export-to names it, and exports only what an export rule gives it"
         }
-        None => {
-            "the cluster gets neither the root's key nor a vote, unless a gateway still has version 0.2.0: see `isthmus problem list`"
-        }
+        None => "the cluster gets neither the root's key nor a vote",
     };
     let until_dialed = if token.if_dialed { "; it is a guest for as long as it cannot be dialed" } else { "" };
     let limited = if token.is_former_role { "; a former member gets no higher role without --role" } else { "" };

@@ -31,12 +31,10 @@ pub struct EastWestConfig {
     pub proxy_credentials: Option<PathBuf>,
     /// Whether the gateway acts as a relay for members that attach to it.
     pub relay: bool,
-    /// Whether the gateway attaches to relays when a member cannot dial it. The default depends on when its cluster
-    /// joined.
+    /// Whether the gateway attaches to relays when a member cannot dial it. By default it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub relayed: Option<bool>,
-    /// The path that this gateway's sidecars use to reach other clusters. The default depends on when the cluster
-    /// joined.
+    /// The path that this gateway's sidecars use to reach other clusters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sidecars: Option<SidecarPath>,
 }

@@ -117,8 +117,7 @@ pub struct GatewayConfig {
     pub egress_sources: Vec<IpNet>,
     /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
-    /// Whether other clusters' instances are reached at their real addresses. The default is true only in a cluster
-    /// that joined before version 0.3.0.
+    /// Whether other clusters' instances are reached at their real addresses. By default they are not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flat_network: Option<bool>,
     /// Whether this cluster's calls move away from a cluster that is up, but performs worse than another.

@@ -54,7 +54,7 @@ impl Saved {
 
     fn load(&self) -> Option<Arc<LocalCatalog>> {
         let catalog: LocalCatalog = read_json(&self.file)?;
-        // A file of version 0.4.0 does not contain its time.
+        // A stored file may lack its time.
         let modified = fs::metadata(&self.file).and_then(|file| file.modified()).unwrap_or(UNIX_EPOCH);
         Some(Arc::new(catalog.saved_copy(modified.into())))
     }

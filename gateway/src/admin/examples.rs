@@ -7,8 +7,6 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, stream};
 use isthmus_api::{CallExamples, EntryPoint, ExplainRequest, ExternalRequest};
 use isthmus_config::kube::NAMESPACE;
-use isthmus_federation::protocol::blocking_gateways;
-use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::rules::http::{Parent, RouteRule};
 use isthmus_model::view::{Service, View};
@@ -17,7 +15,7 @@ use isthmus_wire::observe::DryRun;
 use tokio::time::{Instant, timeout_at};
 
 use super::remote::PeerQuery;
-use crate::observe::state::{AdminState, GatewaySnapshot};
+use crate::observe::state::AdminState;
 
 /// The maximum number of example calls that a gateway lists, in total and per caller.
 const CALLS_MAX: usize = 2_000;
@@ -26,8 +24,6 @@ const CALLS_PER_CALLER_MAX: usize = 500;
 const CONCURRENT_QUERIES_MAX: usize = 32;
 /// The time in which all sidecars have to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The protocol from which a gateway's dry runs leave out the relays of a lost cluster.
-const JUDGES_RELAYS: u32 = 7;
 
 /// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
 pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
@@ -58,35 +54,22 @@ pub(super) async fn collect_examples(state: &AdminState) -> CallExamples {
         all.gaps.extend(theirs.gaps.into_iter().take(CALLS_MAX));
     }
     let why = match is_administrator {
-        true => "it does not answer, or has a version before 0.4.0",
+        true => "it does not answer",
         false => "run the command there, or in a cluster that administers the federation",
     };
     all.gaps.extend(unheard.iter().map(|cluster| format!("the calls from {cluster}: {why}")));
     let is_told = |gateway: &&String| unheard.iter().any(|cluster| gateway.starts_with(&format!("{cluster}/")));
     let silent = others.silent.iter().filter(|gateway| !is_told(gateway));
     all.gaps.extend(silent.map(|gateway| format!("the calls seen by gateway {gateway}: the query failed")));
-    let is_caller = |cluster: &&ClusterName| all.calls.iter().any(|call| call.cluster.as_ref() == Some(*cluster));
-    let unjudged = clusters_that_ignore_relays(&now).into_iter().filter(is_caller);
-    all.gaps.extend(unjudged.map(|cluster| format!("the relays of the calls from {cluster}: upgrade it to 0.5.0")));
 
     let mut seen = BTreeSet::new();
     all.calls.retain(|call| seen.insert((call.cluster.clone(), dedup_key(call))));
     all
 }
 
-/// Returns the clusters whose dry runs pass a lost cluster's relays, if any export depends on a relay.
-fn clusters_that_ignore_relays(now: &GatewaySnapshot) -> BTreeSet<&ClusterName> {
-    let earlier = blocking_gateways(JUDGES_RELAYS, &now.registry, now.status.node, &now.peers);
-    if earlier.is_empty() || now.cluster_loss_impacts().iter().all(|loss| loss.only_through.is_empty()) {
-        return BTreeSet::new();
-    }
-    earlier.iter().filter_map(|id| now.registry.nodes().get(id)).map(|node| &node.cluster).collect()
-}
-
-/// Asks a sidecar for its examples. It also sets `wants_view`, so that an older sidecar without `wants_calls` does not
-/// treat the question as a dry run.
+/// Asks a sidecar for its examples.
 pub(super) fn examples_question() -> DryRun {
-    DryRun { wants_calls: true, wants_view: true, ..DryRun::default() }
+    DryRun { wants_calls: true, ..DryRun::default() }
 }
 
 /// Returns the examples of this gateway and its sidecars.
@@ -102,7 +85,7 @@ pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
     let asking = sidecars.map(|sidecar| async move {
         let workload = sidecar.identity.as_workload()?.clone();
         let answer = timeout_at(deadline, state.attached.dry_run(&workload, sidecar.address, question.clone())).await;
-        Some((workload, sidecar.address, answer.ok().flatten().filter(|answer| answer.knows_failover)))
+        Some((workload, sidecar.address, answer.ok().flatten()))
     });
     let mut answers = stream::iter(Vec::from_iter(asking)).buffer_unordered(CONCURRENT_QUERIES_MAX);
     while let Some(answer) = answers.next().await {
@@ -112,7 +95,7 @@ pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
             Some(answer) => {
                 answer.calls.into_iter().for_each(|call| gathered.add(&view, &from, EntryPoint::Sidecar(address), call))
             }
-            None => gathered.record_gap(&view, &from, "its sidecar does not answer, or has a version before 0.4.0"),
+            None => gathered.record_gap(&view, &from, "its sidecar does not answer"),
         }
         // Skip the `default` service account, which unrelated workloads share.
         running.extend(Some(from).filter(|from| from.service_account.as_str() != "default"));
@@ -211,17 +194,4 @@ fn caller_at(view: &View, address: IpAddr) -> Option<WorkloadName> {
 
 fn as_caller(service: &Service) -> WorkloadName {
     WorkloadName { namespace: service.name.namespace.clone(), service_account: service.name.name.clone() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::observe::state::fixture::World;
-
-    #[test]
-    fn earlier_gateway_causes_no_gap_in_a_federation_without_relays() {
-        let now = World::sample().state.read(SystemTime::now().into());
-        assert_eq!(blocking_gateways(JUDGES_RELAYS, &now.registry, now.status.node, &now.peers), [2]);
-        assert!(clusters_that_ignore_relays(&now).is_empty());
-    }
 }

@@ -67,8 +67,7 @@ pub(super) async fn explain_call(
         .map(|(id, _)| *id);
     let answer =
         PeerQuery::Explain(Box::new(asked)).query_gateways(&state, |id, _| Some(id) == gateway).await.entries.pop();
-    let message =
-        format!("{cluster} does not answer: it must run 0.4.0 or later, and this cluster must be an administrator");
+    let message = format!("{cluster} does not answer: it must be up, and this cluster must be an administrator");
     answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| AdminError::new(StatusCode::BAD_GATEWAY, message))
 }
 
@@ -136,10 +135,6 @@ async fn explain_in_mesh(state: &AdminState, asked: &ExplainRequest, readable: O
         }
     };
     let (dry_run_result, dns_error, bypassed) = tokio::join!(dry_run_result, names, bypassed);
-    let dry_run_result = dry_run_result.map(|result| match asked.without.is_some() && !result.knows_failover {
-        true => DryRunResult { cause: Cause::Unsupported.into(), ..result },
-        false => result,
-    });
     let moved = match dry_run_result.as_ref().and_then(explain::backend_of).zip(caller.sidecars.first()) {
         Some(((service, port), sidecar)) => moved_calls(state, &service, port, Some(sidecar.address)).await.entries,
         None => Vec::new(),

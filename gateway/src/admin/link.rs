@@ -11,7 +11,6 @@ use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use tokio::time::timeout;
-use tonic::Code;
 
 use super::failure::AdminError;
 use crate::observe::state::{AdminState, GatewaySnapshot};
@@ -41,9 +40,6 @@ pub(super) async fn run_test(
     let peer = PeerAddress::from(node);
     let why = match timeout(LINK_TEST_TIMEOUT, test_link(replica.dialer(), &peer)).await {
         Ok(Ok(tested)) => return Ok(Json(tested)),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            "the peer's version is too old; upgrade it".to_owned()
-        }
         Ok(Err(status)) => status.message().to_owned(),
         Err(_) => format!("the test did not end within {} s; the link is very slow", LINK_TEST_TIMEOUT.as_secs()),
     };

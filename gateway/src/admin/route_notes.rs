@@ -61,7 +61,7 @@ fn describe_split(route: &HttpRoute) -> String {
 }
 
 /// Describes the routes of other exporting clusters, except `lost`, that this cluster lacks or has with other backends
-/// or weights. A cluster that does not answer, or runs version 0.4.0, is left out.
+/// or weights. A cluster that does not answer is left out.
 pub(super) async fn bypassed_routes(
     state: &AdminState,
     now: &GatewaySnapshot,

@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
-use isthmus_federation::protocol::TERMS;
 use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
@@ -38,12 +37,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
         check_reachable(state, &reading)?;
     }
     let Minted { token, command, expires_at, role, is_former_role } = mint(&reading, request)?;
-    let (if_dialed, is_region_unbound) = match &command {
-        Command::MintToken { grant: Grant::Join(one), .. } => {
-            (one.if_dialed, one.region.is_some() && !one.binds_region)
-        }
-        _ => (false, false),
-    };
+    let if_dialed = matches!(&command, Command::MintToken { grant: Grant::Join(one), .. } if one.if_dialed);
     state.proposals.propose(command).await?;
     let cluster = token.cluster.as_ref().map(tracing::field::display);
     tracing::info!(id = %token.id, cluster, "minted a token");
@@ -53,7 +47,6 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
         role,
         if_dialed,
         is_former_role,
-        is_region_unbound,
         expires_at,
     })
 }
@@ -135,9 +128,9 @@ fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Resul
             Ok(Some(present))
         }
         (None, None) if registry.roles().is_none() => Ok(None),
-        (None, Some(_)) if registry.roles().is_none() => refuse(
-            "cluster roles are not set yet after the upgrade: run the command that `isthmus problem list` prints",
-        ),
+        (None, Some(_)) if registry.roles().is_none() => {
+            refuse("the registry has no roles until all gateways are upgraded: see `isthmus problem list`")
+        }
         (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => refuse(
             "keepers are listed explicitly: let the cluster join, and run `isthmus cluster set-role NAME keeper`",
         ),
@@ -177,7 +170,7 @@ fn mint(snapshot: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted
             }
             let mut invitation = Invitation {
                 cluster: cluster.clone(),
-                binds_region: region.is_some() && snapshot.all_gateways_support(TERMS),
+                binds_region: region.is_some(),
                 region,
                 from,
                 uses,

@@ -136,7 +136,6 @@ fn merge_reports(observed: impl IntoIterator<Item = Observed>) -> api::TrafficRe
                     *calls = calls.saturating_add(more);
                     *failed = failed.saturating_add(more_failed);
                 }
-                // An older gateway reports no durations.
                 sum.step_durations
                     .resize(sum.step_durations.len().max(observed.step_durations.len()), Default::default());
                 for (count, more) in

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
-use isthmus_federation::data_dir::DataDirError;
 use isthmus_federation::member::EnrolledGateway;
-use isthmus_federation::own_identity::{IdentityStatus, PeerDialOptions};
+use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::{Handle, ReplicaOptions, publish};
 use isthmus_identity::{LiveIdentity, clock};
 use isthmus_model::catalog::LocalCatalog;
@@ -77,20 +76,6 @@ pub(super) fn replica_options(
     }
 }
 
-/// Returns the connectors and peer addresses through which a gateway requests readmission.
-pub(super) fn readmission_paths(
-    config: &GatewayConfig,
-    member: &EnrolledGateway,
-    connector: &GatewayConnector,
-) -> Result<PeerDialOptions, DataDirError> {
-    let connector = if member.data.is_new_installation()? {
-        connector.clone()
-    } else {
-        connector.clone().without_environment_proxy()
-    };
-    Ok(PeerDialOptions { connectors: connector.join_connectors(), peers: config.join.peers.clone() })
-}
-
 pub(super) type SharedWatch<T> = watch::Receiver<Arc<T>>;
 
 /// Publishes why other clusters refuse this gateway, until its identity's task ends.
@@ -132,18 +117,17 @@ pub(super) fn view_inputs(
     paths: &PathTable,
     health: SharedWatch<LocalHealth>,
     shut_out: watch::Receiver<Option<ShutOut>>,
-) -> Result<publish::ViewInputs, DataDirError> {
-    Ok(publish::ViewInputs {
+) -> publish::ViewInputs {
+    publish::ViewInputs {
         site: Arc::new(config.site()),
         vip_range: config.vip_range,
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         health_path: config.ingress.as_ref().and_then(|ingress| ingress.health_path.clone()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
-        has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
+        has_flat_network: config.flat_network.unwrap_or(false),
         has_brownout_failover: config.brownout_failover,
         has_overload_protection: config.overload_protection,
         residency: config.data_residency.clone(),
-        has_portable_affinity: isthmus_federation::affinity::watch_switch(handle, member),
         forwarders: Arc::new(config.objects.trusted_forwarders()),
         shut_out,
         registry: handle.registry(),
@@ -153,7 +137,7 @@ pub(super) fn view_inputs(
         health,
         history: watch::Sender::new(super::history::load(&member.data)),
         status: handle.status(),
-    })
+    }
 }
 
 /// Returns where services listen for clients without a sidecar: in `vip_range`, or on ports assigned in Kubernetes.

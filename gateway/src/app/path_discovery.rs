@@ -30,12 +30,11 @@ impl GatewayContext {
         connector: GatewayConnector,
         [east_west, control]: [SocketAddr; 2],
         pod: Option<&InPod>,
-    ) -> anyhow::Result<PathComponents> {
+    ) -> PathComponents {
         let Self { config, paths, .. } = self;
         let metrics = self.plane.metrics();
         let peers = table.subscribe();
-        let settings = PathSettings::new(config, member.data.is_new_installation()?, control);
-        let connector = if settings.indirect_by_default { connector } else { connector.without_environment_proxy() };
+        let settings = PathSettings::new(config, control);
         let relay = Relay::new(config.east_west.relay, handle.registry(), peers.clone(), metrics);
         let (attacher, dialed) =
             Attacher::new(handle.dialer().clone(), connector.clone(), self.plane.identity(), self.shutdown.clone());
@@ -44,7 +43,6 @@ impl GatewayContext {
                 || watch::channel(Some(config.advertised_hosts(east_west))).1,
                 |pod| pod.external_addresses.clone(),
             ),
-            is_configured: config.advertise.is_some(),
             allows_loopback: connector.allows_loopback,
         };
 
@@ -71,16 +69,11 @@ impl GatewayContext {
             table,
         });
         self.spawn(driver.run());
-        self.spawn(advertise::publish_addresses(
-            advertised,
-            (handle.clone(), member.node),
-            peers.clone(),
-            paths.clone(),
-        ));
+        self.spawn(advertise::publish_addresses(advertised, (handle.clone(), member.node), paths.clone()));
         self.spawn(roles::confirm_pending_roles(handle.clone(), peers.clone(), paths.clone()));
         self.spawn(relay.clone().disconnect_former_members());
         let known = (peers, paths.clone());
         let outbound = Outbound::new(&settings, self.sources.clone(), known, (connector, relay.clone()), metrics);
-        Ok(PathComponents { relay, dialed, outbound })
+        PathComponents { relay, dialed, outbound }
     }
 }

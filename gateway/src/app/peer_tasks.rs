@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use isthmus_config::GatewayConfig;
-use isthmus_federation::{Handle, addresses, exports, signing};
+use isthmus_federation::{Handle, addresses, exports, migration};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::registry::node::NodeId;
@@ -29,7 +29,12 @@ pub(super) fn start_registry_tasks(
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
-    tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(migration::record_roles(
+        handle.clone(),
+        own,
+        peers.clone(),
+    )));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(migration::require_signatures(handle.clone())));
     let log_audit = audit::log_records(config.data_dir.clone(), handle.registry());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(log_audit));
     let declared = config.declare.clone().map(|declare| declare.0);

@@ -174,7 +174,7 @@ impl Facts<'_> {
         good: impl FnOnce(&DryRunResult) -> String,
     ) -> StepResult {
         let Some(dry_run_result) = &self.dry_run_result else {
-            return Untried("the caller's sidecar is of an earlier version, and tries nothing".to_owned());
+            return Untried("the caller's sidecar does not answer".to_owned());
         };
         let is_earlier = |step: Cause, other: Cause| i32::from(step) < i32::from(other);
         match dry_run_result.cause() {
@@ -183,10 +183,6 @@ impl Facts<'_> {
                 Good("not needed: a rule of the route responds itself".to_owned())
             }
             Cause::None => Good(good(dry_run_result)),
-            Cause::Unsupported if is_earlier(step, Cause::Policy) => Good(good(dry_run_result)),
-            Cause::Unsupported => {
-                Untried("a sidecar or gateway runs an earlier version that cannot report this step".to_owned())
-            }
             // The caller's own data plane has refused the call.
             Cause::Policy if dry_run_result.backend.is_empty() => Untried("not tried".to_owned()),
             // Without an instance, there was nothing to connect to.

@@ -14,8 +14,6 @@ use isthmus_model::value::backoff::Backoff;
 pub(crate) const FAST_HEARTBEAT: Duration = Duration::from_millis(400);
 /// The quiet heartbeat interval behind a NAT that drops an idle flow after seconds.
 pub(crate) const QUIET_HEARTBEAT_MIN: Duration = Duration::from_secs(3);
-/// The quiet heartbeat interval that version 0.3.0 expects.
-pub(crate) const LEGACY_QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
 /// The time without a report after which a gateway is down: three fast heartbeats may be late. The link's hedge delay
 /// is added, for a total of 1.4 s on a fast link. A quiet stream gets its interval and this time twice.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_100);
@@ -109,7 +107,7 @@ pub(crate) const ATTACH_DELAY_AFTER_LOSS: Duration = Duration::from_millis(800);
 /// How long a gateway stays attached once all peers can dial it again, so that a flapping path does not make the
 /// attachments flap.
 pub(crate) const DETACH_DELAY: Duration = Duration::from_secs(30);
-/// The heartbeat interval to a relay that calls depend on, or that runs an earlier version.
+/// The heartbeat interval to a relay that calls depend on, or that seems down.
 pub(crate) const ATTACHMENT_HEARTBEAT: Duration = Duration::from_secs(1);
 /// An attachment ends if its heartbeat is this much later than announced.
 pub(crate) const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -235,18 +235,6 @@ impl SidecarTracker {
         self.table.lock().by_number.values().filter(lacks).count()
     }
 
-    /// Returns the workloads that have a sidecar of this version.
-    pub(crate) fn with_version(&self, version: &str) -> BTreeSet<WorkloadName> {
-        let has_it = |sidecar: &&SidecarEntry| sidecar.software.as_deref() == Some(version);
-        self.table
-            .lock()
-            .by_number
-            .values()
-            .filter(has_it)
-            .filter_map(|one| one.identity.as_workload().cloned())
-            .collect()
-    }
-
     /// Returns the workloads whose sidecars are too old to apply the policies of a service that they call, by service.
     pub(crate) fn without_direct_policies(&self) -> BTreeMap<ServiceName, BTreeSet<WorkloadName>> {
         let mut callers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

@@ -217,6 +217,9 @@ pub enum AgentSessionError {
         /// The configured trust domain.
         expected: String,
     },
+    /// The gateway is older than the last release.
+    #[error("the gateway is too old: upgrade it to {} first", isthmus_model::LAST_RELEASE)]
+    OutdatedGateway,
     /// The gateway's version is too old to deliver the policies that protect the workload.
     #[error(
         "the gateway is of an earlier version, which does not know the authorization policies that are about this workload: upgrade the gateway"

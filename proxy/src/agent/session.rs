@@ -50,8 +50,6 @@ struct AgentSession<'a> {
     requested: Option<(PrivateKey, Instant)>,
     /// When a view that is held back is published anyway.
     hold_back: Instant,
-    takes_plaintext_clients: bool,
-    takes_limit_usages: bool,
 }
 
 /// An event that the session waits for.
@@ -88,29 +86,14 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: AuthMet
     agent.questions.remove_absent(&published, Instant::now());
     let waiting = agent.questions.encode_all().into_iter().map(from_sidecar::Message::Ask).collect();
     let hold_back = Instant::now() + HOLD_BACK_MAX;
-    let mut session = AgentSession {
-        agent,
-        outbox,
-        waiting,
-        requested: None,
-        hold_back,
-        takes_plaintext_clients: welcome.takes_plaintext_clients,
-        takes_limit_usages: welcome.takes_limit_usages,
-    };
+    let mut session = AgentSession { agent, outbox, waiting, requested: None, hold_back };
     session.agent.limits.reattach();
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
-    let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
-        let metrics = session.agent.metrics.clone();
-        let dry_runs = session.agent.dry_runs.clone();
-        let observing = observe::keep_stream_open(
-            client,
-            welcome.observe_ticket,
-            metrics,
-            session.agent.comparisons.clone(),
-            dry_runs,
-        );
-        AbortOnDropHandle::new(tokio::spawn(observing))
-    });
+    let metrics = session.agent.metrics.clone();
+    let comparisons = session.agent.comparisons.clone();
+    let dry_runs = session.agent.dry_runs.clone();
+    let observing = observe::keep_stream_open(client, welcome.observe_ticket, metrics, comparisons, dry_runs);
+    let _observing = AbortOnDropHandle::new(tokio::spawn(observing));
     loop {
         let event = session.next_event(&mut incoming).await?;
         session.handle_event(event)?;
@@ -152,6 +135,9 @@ fn check_welcome(agent: &Agent, welcome: &control::Welcome) -> Result<Site, Agen
     if identity.trust_domain != own || federation.trust_domain(&cluster) != own || identity.is_gateway() {
         return Err(AgentSessionError::OtherIdentity { assigned: identity, expected: own.to_string() });
     }
+    if welcome.rules_form < rules::EARLIEST_FORM {
+        return Err(AgentSessionError::OutdatedGateway);
+    }
     if welcome.rules_form < agent.rules_form() {
         return Err(AgentSessionError::EarlierGateway);
     }
@@ -180,10 +166,10 @@ impl AgentSession<'_> {
                 SessionEvent::Questions(questions)
             }
             _ = self.agent.plaintext.recv_many(&mut clients, plaintext::WAITING_MAX),
-                if has_room && self.takes_plaintext_clients && !self.agent.plaintext.is_closed() => {
+                if has_room && !self.agent.plaintext.is_closed() => {
                 SessionEvent::PlaintextClients(clients)
             }
-            () = self.agent.limits.due(), if has_room && self.takes_limit_usages => SessionEvent::LimitsDue,
+            () = self.agent.limits.due(), if has_room => SessionEvent::LimitsDue,
             () = clock::sleep_until(self.agent.renew_at), if renewable => SessionEvent::RenewalDue,
             () = clock::set_back_before(self.agent.certified_at - CLOCK_SKEW), if renewable => SessionEvent::RenewalDue,
             () = sleep_until(certificate_due), if !renewable => SessionEvent::CertificateTimedOut,

@@ -268,7 +268,7 @@ async fn invalid_roots_are_rejected_and_the_old_ones_kept() {
 }
 
 #[tokio::test]
-async fn a_sidecar_with_policies_refuses_a_gateway_that_would_omit_them() {
+async fn a_sidecar_refuses_a_gateway_before_the_last_release() {
     let federation = Federation::new("us-east");
     let nobody = AccessRules { action: AuthzAction::Allow, rules: Vec::new() };
     let policy = AuthorizationPolicy::new(vec![Selector::All], Arc::new(nobody));
@@ -278,12 +278,13 @@ async fn a_sidecar_with_policies_refuses_a_gateway_that_would_omit_them() {
     let (_facts, known) = watch::channel(guarded);
     let mut first = FakeGateway::start(&federation, known.clone(), LIFETIME).await;
     let earlier = FakeGateway::start(&federation, known, LIFETIME).await;
-    earlier.form.send_replace(0);
+    earlier.form.send_replace(isthmus_model::rules::EARLIEST_FORM - 1);
     let sidecar = sidecar(federation.token(), vec![first.address, earlier.address]);
     eventually(&sidecar.handle.view, |view| !view.authorizations.is_empty()).await;
     first.stop().await;
     eventually(&sidecar.handle.state, |state| {
-        state.gateway.is_none() && state.problem.as_ref().is_some_and(|problem| problem.contains("policies"))
+        state.gateway.is_none()
+            && state.problem.as_ref().is_some_and(|problem| problem.contains("upgrade it to 0.5.0 first"))
     })
     .await;
     assert!(!earlier.seen.borrow().hellos.is_empty());

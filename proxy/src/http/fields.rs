@@ -87,8 +87,7 @@ impl DeliveryStatus {
     }
 }
 
-/// The second header value, which marks [`DeliveryStatus::Closed`]. Data planes before version 0.4.0 read only the
-/// first value.
+/// The second header value, which marks [`DeliveryStatus::Closed`].
 const CLOSED: HeaderValue = HeaderValue::from_static("closed");
 
 /// Writes the outcome and its reason.

@@ -213,7 +213,7 @@ fn http1_protocol<B>(request: &Request<B>) -> Option<Protocol> {
     let has_method = request.method() != Method::CONNECT && (!is_websocket || request.method() == Method::GET);
     let asks = request.version() == Version::HTTP_11 && has_method && !has_body(headers);
     (may_pass(upgrade.as_bytes()) && is_of_connection && asks).then(|| {
-        // Peers of earlier versions compare the registered spelling.
+        // Servers may compare the registered spelling.
         if is_websocket { Protocol::from_static("websocket") } else { Protocol::from(upgrade) }
     })
 }

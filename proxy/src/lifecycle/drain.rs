@@ -37,7 +37,7 @@ const READY_WITHIN: Duration = Duration::from_secs(2);
 /// The maximum number of remembered services that the workload has left. The oldest are forgotten first.
 const LEFT_MAX: usize = 64;
 /// The authority of a gateway's shutdown notice, which ends the sessions that pass through that gateway. It names no
-/// service, so sidecars of earlier versions refuse the request.
+/// service.
 const HOST: &str = "retire.isthmus";
 /// The timeout for a sidecar's response to a shutdown notice.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -222,7 +222,7 @@ pub(crate) async fn belongs_elsewhere(
 
 impl DataPlane {
     /// Sends a shutdown notice to a sidecar of the own cluster, which then ends the sessions that pass through this
-    /// gateway. Sidecars of earlier versions refuse the notice. Returns false if the sidecar does not answer.
+    /// gateway. Returns false if the sidecar does not answer.
     pub async fn retire_sessions(&self, sidecar: std::net::SocketAddr) -> bool {
         let view = self.view();
         let endpoint = view.services_at(sidecar.ip()).find_map(|service| {

@@ -1,8 +1,7 @@
 //! Dry runs: tests whether a call would work, without sending the application a request. The landing side answers after
 //! applying its policies and connecting to the application by TCP. A diagnosis must have no side effects.
 //!
-//! Between data planes, a dry run uses a host that names no service. Sidecars of earlier versions therefore refuse it
-//! before it reaches their application.
+//! Between data planes, a dry run uses a host that names no service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +25,7 @@ use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
 use super::context::{
-    ConnectionScope, DRY_RUN_HOST, EXTERNAL_CHECK_STATUS, Error, IsDryRun, OutboundPolicy, RequestPeer,
-    ServiceDestination,
+    ConnectionScope, EXTERNAL_CHECK_STATUS, Error, IsDryRun, OutboundPolicy, RequestPeer, ServiceDestination,
 };
 use super::forward::OwnRequest;
 use super::resolve::{destination_from_lookup, destination_of_host};
@@ -144,8 +142,6 @@ impl DataPlane {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
             Err(error) => {
                 dry_run_result.set_cause(match error.flag {
-                    // Earlier versions refuse a dry run because its host is not the session's service.
-                    _ if error.reason.contains(DRY_RUN_HOST) => Cause::Unsupported,
                     DENIED => Cause::Policy,
                     "NR" | "NC" => Cause::Route,
                     "UH" => Cause::Instance,

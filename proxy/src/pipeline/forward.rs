@@ -341,7 +341,7 @@ pub(super) async fn to_application(
                 Ok(admitted) => Some(admitted),
                 Err(error) => {
                     refusals += 1;
-                    refusal = Some(call.refusal_error(&error));
+                    refusal = Some(Error::busy(error.to_string()));
                     if refusals < INSTANCES_ASKED_MAX && call.may_move_after(&error) {
                         continue;
                     }

@@ -13,7 +13,6 @@ mod refusals;
 mod slots;
 mod spread;
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -53,9 +52,6 @@ pub const SESSIONS_MAX: usize = 32;
 pub const DESTINATIONS_MAX: usize = 4_096;
 /// The maximum number of a service's remote sidecars with sessions, unless requests have to go to particular ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
-/// The maximum number of names that `record_refused_name` remembers. Each lasts until the next dial, which mostly
-/// follows at once.
-const REFUSED_NAMES_MAX: usize = 256;
 /// How often a waiting request checks whether the session's peer has answered.
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -115,8 +111,6 @@ struct PoolState {
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
     slots: Mutex<SessionSlots>,
-    /// Sidecars of other clusters that have refused a session whose SNI named them.
-    refused_names: Mutex<VecDeque<SessionPoolKey>>,
     refused_sessions: Mutex<RefusedSessions>,
     needs_fallback: Arc<AtomicBool>,
 }
@@ -171,7 +165,6 @@ impl SessionPool {
             identity,
             metrics,
             slots: Mutex::default(),
-            refused_names: Mutex::default(),
             refused_sessions: Mutex::default(),
             needs_fallback: Arc::default(),
         }))
@@ -272,24 +265,6 @@ impl SessionPool {
         Ok(Lease::new(session))
     }
 
-    /// Whether a request that failed on `lease` may be resent on another session to the same destination.
-    pub(crate) fn may_try_another(
-        &self,
-        lease: &Lease,
-        error: &SessionSendError,
-        destination: &UpstreamKey,
-        service: &ServiceName,
-    ) -> bool {
-        match error {
-            SessionSendError::NotSent(_) => true,
-            SessionSendError::Refused => {
-                lease.retire();
-                self.0.record_refused_name(&(destination.clone(), service.clone()))
-            }
-            SessionSendError::Broken(_) => false,
-        }
-    }
-
     /// Whether any session on the path to `destination` has received an answer since `since`.
     pub(crate) fn has_answered_since(&self, destination: &UpstreamKey, since: Instant) -> bool {
         self.0.slots.lock().known_path(destination).is_some_and(|path| path.has_answered_since(since))
@@ -355,24 +330,8 @@ impl SessionPool {
 }
 
 impl PoolState {
-    /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
-    /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
-    /// a variant, but these sidecars never had one.
-    fn record_refused_name(&self, key: &SessionPoolKey) -> bool {
-        let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
-        let mut refusals = self.refused_names.lock();
-        if is_named && !refusals.contains(key) {
-            refusals.truncate(REFUSED_NAMES_MAX - 1);
-            refusals.push_front(key.clone());
-        }
-        is_named
-    }
-
     fn new_dial(&self, callee: SessionTarget<'_>, slots: &mut SessionSlots) -> Dial {
         let SessionTarget { destination, key, service, site } = callee;
-        let mut refusals = self.refused_names.lock();
-        let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
-        let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let path = slots.get_or_create_path(key);
         let last_long_stream = slots.last_long_stream(service);
         let relayed_handshake = slots.slowest_relayed_handshake(destination, key);
@@ -380,7 +339,7 @@ impl PoolState {
         if key.cluster().is_some() {
             self.metrics.pairs.dialed_remote.notify_one();
         }
-        let key = unnamed.unwrap_or_else(|| key.clone());
+        let key = key.clone();
         let needs_fallback = self.needs_fallback.clone();
         let destination = destination.clone();
         let service = service.clone();

@@ -128,7 +128,6 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
         ingress: None,
         pod_networks: Arc::default(),
         has_flat_network: false,
-        has_portable_affinity: true,
         has_brownout_failover: true,
         has_overload_protection: true,
         health_path: None,

@@ -149,8 +149,8 @@ pub(super) fn draw(layout: &Layout, length: Duration) -> Vec<Round> {
     }
     rounds.insert(rng.gen_range(0..=rounds.len()), vec![(Duration::ZERO, Chore::Idle { length: idle })]);
 
-    // Upgrades come first, and overlap only with edits of private services. Version 0.4.0 does not withstand the other
-    // chores: it records even the withdrawal of an export as an outage.
+    // Upgrades come first, and overlap only with edits of private services. The day judges this version, and not
+    // how the last release withstands the other chores.
     if layout.earlier_binary.is_some() {
         let chores = CALLING_SITES
             .into_iter()

@@ -96,11 +96,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}
       # Restarts and short losses eject a path for a second, so the alert needs ejections for 5 % of the time. Their window
-      # is shorter than `for`, and longer than the longest ejection by Istio's defaults. Proxies before 0.5.0 only count them.
+      # is shorter than `for`, and longer than the longest ejection by Istio's defaults.
       - alert: IsthmusTrafficRoutedAround
         expr: >-
           sum by (instance, service) (rate(isthmus_ejection_seconds_total[7m])) > 0.05
-          or (sum by (instance, service) (rate(isthmus_ejections_total[7m])) > 0 unless on (instance) isthmus_ejection_seconds_total)
           or sum by (instance, service) (rate(isthmus_retries_total[15m])) > 1
         for: 15m
         labels: {severity: warning}

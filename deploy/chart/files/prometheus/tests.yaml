@@ -154,8 +154,6 @@ tests:
             exp_annotations: {summary: "TLS handshakes fail: check certificates and clocks", runbook: docs/how-to/monitoring.md#alerts}
   - interval: 1m
     input_series:
-      # A sidecar of 0.4.0.
-      - {series: 'isthmus_ejections_total{instance="a",service="shop/reviews"}', values: '0+1x40'}
       # The rolling restart of two gateways, with a `baseEjectionTime` of a minute.
       - {series: 'isthmus_ejections_total{instance="b",service="shop/reviews"}', values: '0x18 1x3 2x20'}
       - {series: 'isthmus_ejection_seconds_total{instance="b",service="shop/reviews"}', values: '0x18 60x3 120x20'}
@@ -169,8 +167,6 @@ tests:
       - eval_time: 35m
         alertname: IsthmusTrafficRoutedAround
         exp_alerts:
-          - exp_labels: {instance: a, service: shop/reviews, severity: warning}
-            exp_annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/how-to/monitoring.md#alerts}
           - exp_labels: {instance: d, service: shop/reviews, severity: warning}
             exp_annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/how-to/monitoring.md#alerts}
   - interval: 1m

@@ -10,6 +10,9 @@
 //! The called side applies the rules that protect it ([`EstablishedCall`]). Those that protect the caller apply in the
 //! caller's proxy, which cannot rely on a cluster that it must not call ([`export_ban`], [`crossed_border`]). A missing
 //! export proves nothing to the caller: its cluster may drain, or its `export-to` may be broken.
+//!
+//! The expiry of a certificate ends no open call. A cluster's departure ends its sessions at once, and a rule ends a
+//! call only after it has forbidden it for 30 s.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -115,7 +118,7 @@ fn certain_denial<'a>(
     may_lack_policies: bool,
     access: &AccessRequest<'_>,
 ) -> Option<AuthzDenial> {
-    let enforced = applied.filter(|policy| policy.access_rules.action.logs_since().is_none());
+    let enforced = applied.filter(|policy| !policy.access_rules.action.only_logs());
     let (broken, mut sound): (Vec<_>, Vec<_>) = enforced.partition(|policy| all[policy.name].is_broken);
     if may_lack_policies || !broken.is_empty() {
         // A lost or broken policy may be the one that is meant to allow the call, but none could override a `DENY`.

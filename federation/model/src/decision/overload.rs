@@ -14,6 +14,9 @@
 //! Points in time (`now`, and names that end in `_at` or `_until`) are seconds since any fixed moment. A request
 //! occupies the instance until its response begins, so streams do not count. The ideas are those of Netflix's
 //! concurrency-limits, and of Ben Maurer's "Fail at Scale" (ACM Queue, 2015).
+//!
+//! An adaptive limit begins only after callers have given up. A refusal proves that the application has not seen the
+//! request, ejects no instance, and opens no standby.
 
 mod adaptive;
 mod clients;
@@ -146,7 +149,7 @@ impl Limiter {
         let is_hopeless = now + self.expected_wait_secs(arrival.criticality) > waiter.due_at;
         let is_queued = if !fits {
             false
-        } else if is_hopeless && self.may_refuse(&arrival, now) {
+        } else if is_hopeless && self.sheds(&arrival, now) {
             self.try_keep_as_canary(waiter, now)
         } else {
             self.queue.push(waiter);
@@ -169,7 +172,7 @@ impl Limiter {
 
         while let Some(waiter) = self.queue.pop_due(now) {
             let id = waiter.id;
-            if !self.may_refuse(&waiter.arrival, now) {
+            if !self.sheds(&waiter.arrival, now) {
                 self.queue.push_overdue(waiter);
             } else if !self.try_keep_as_canary(waiter, now) {
                 self.record_shed(now);
@@ -318,10 +321,6 @@ impl Limiter {
     /// refused elsewhere may give up without being recorded.
     fn passes_speculative_limit(&self, arrival: &Arrival) -> bool {
         !arrival.was_refused && self.clients.takes_late_answers(arrival.client)
-    }
-
-    fn may_refuse(&self, arrival: &Arrival, now: f64) -> bool {
-        !arrival.must_wait && self.sheds(arrival, now)
     }
 
     /// Whether the instance is to be spared a request like this, even if it fails.

@@ -157,17 +157,16 @@ impl Upstream {
     }
 
     /// Narrows the destination to a `group` of clients, which the remote cluster always sends to the same
-    /// instance. `None` if the destination is a single instance, or the gateway does not support affinity.
+    /// instance. `None` if the destination is a single instance.
     #[must_use]
     pub fn for_clients(&self, group: u8) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
         let selection = selection.for_clients(group)?;
-        let supports_affinity = self.gateway()?.supports_affinity;
         let backend = backend.clone();
         let node = *node;
         let east_west = *east_west;
         let instances = *instances;
-        supports_affinity.then_some(Self::Remote { backend, node, east_west, selection, instances })
+        Some(Self::Remote { backend, node, east_west, selection, instances })
     }
 
     /// Returns the destination's cluster, or `None` for a local destination.

@@ -11,7 +11,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::health::{DialTargets, PeerHealth, PeerReachability, PeerTable, Reach, ReachabilityReport, WatchTerms};
+use crate::health::{DialTargets, PeerReachability, PeerTable, Reach, ReachabilityReport, WatchTerms};
 use crate::name::ClusterName;
 use crate::name::host::HostPort;
 use crate::registry::node::{Contact, NodeId};
@@ -259,7 +259,6 @@ impl PathObservations<'_> {
                 relay_round_trip: (is_relay && self.attached.contains(&id)).then(|| round_trip(id)),
                 is_dialed: self.best_hops(id).next().is_some(),
                 is_hub_client: is_client(id),
-                is_outdated: peer.is_outdated(),
                 summary: peer.summary.clone().filter(|_| is_client(id)),
             });
             match next {
@@ -344,14 +343,10 @@ impl PathObservations<'_> {
         let dials_this = |id: &NodeId| {
             self.last_report(*id).and_then(|links| links.connected.get(&self.own)).is_some_and(|own| own.is_dialed)
         };
-        let has_strangers = self
-            .members
-            .keys()
-            .any(|id| !is_hub(id) && !dials_this(id) && !self.peers.get(id).is_some_and(PeerHealth::is_outdated));
+        let has_strangers = self.members.keys().any(|id| !is_hub(id) && !dials_this(id));
         let is_useful = |id: &NodeId| match self.last_report(*id) {
             Some(links) if needs_dial_back => (links.is_relay && is_hub(id)) || links.undialable.contains(&self.own),
             Some(links) => has_strangers && links.is_relay && is_hub(id) && is_mutual(id),
-            // Version 0.2.0 reports no links.
             None => needs_dial_back && is_hub(id) && !self.is_up(*id),
         };
         let dialed = self

@@ -94,10 +94,9 @@ impl WatchCandidate<'_> {
         self.health.activity.is_some_and(|activity| activity.is_rendezvous)
     }
 
-    /// Whether the member may act as a relay. An outdated gateway without a reachability report (version 0.2.0) does
-    /// not.
+    /// Whether the member may act as a relay. That is assumed until it has reported.
     fn may_relay(&self) -> bool {
-        self.health.links.as_ref().map_or(!self.health.is_outdated(), |links| links.is_relay)
+        self.health.links.as_ref().is_none_or(|links| links.is_relay)
     }
 }
 
@@ -193,7 +192,7 @@ impl WatchInputs<'_> {
     }
 
     fn shares_rate_limits(&self, other: &WatchCandidate<'_>) -> bool {
-        let may_use = other.health.is_outdated() || other.health.activity.is_some_and(|activity| activity.uses_limits);
+        let may_use = other.health.activity.is_some_and(|activity| activity.uses_limits);
         self.demand.uses_limits && may_use && other.role != ClusterRole::Untrusted
     }
 
@@ -250,10 +249,6 @@ impl WatchInputs<'_> {
         hubs.extend(
             nearest.filter(|near| working.iter().all(|hub| near.proximity < hub.proximity)).map(|near| near.id),
         );
-        // Older versions cannot nominate a rendezvous hub, so use all voters as hubs while such a peer is up.
-        if self.others.iter().any(|other| other.health.is_outdated() && other.health.reach == Reach::Up) {
-            hubs.extend(voters().map(|voter| voter.id));
-        }
         hubs.extend(candidates.iter().filter(|one| one.is_rendezvous()).map(|one| one.id).take(RENDEZVOUS_HUBS_MAX));
         (hubs, working.first().map(|first| first.id))
     }

@@ -1,4 +1,6 @@
 //! Admission of gateways: tokens, their redemption, and the certificates that make a gateway a member.
+//!
+//! A certified key belongs to one gateway forever, and is either trusted or denied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -142,7 +144,7 @@ impl Registry {
         }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
-        // Before protocol 6, only the leader checks the chosen cluster name.
+        // Without terms, only the leader checks the chosen cluster name: old entries must replay as they did.
         if self.terms().is_some() {
             self.check_chosen_name(token, newcomer)?;
         }

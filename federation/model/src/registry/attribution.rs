@@ -1,4 +1,6 @@
-//! The person behind a command, as the audit log records it. Since protocol 7.
+//! The person behind a command, as the audit log records it.
+//!
+//! Only a listener proves a user. A name that a command states is a claim.
 
 use std::fmt;
 

@@ -53,7 +53,7 @@ pub enum AuditEvent {
         /// The cluster's new role.
         role: ClusterRole,
     },
-    /// A new declaration was applied. Since protocol 5.
+    /// A new declaration was applied.
     Declared,
     /// A token was minted.
     TokenMinted {
@@ -131,35 +131,35 @@ pub enum AuditEvent {
         /// Whether the drain began or ended.
         draining: bool,
     },
-    /// A cluster's evacuation percentage changed. Since protocol 5.
+    /// A cluster's evacuation percentage changed.
     Evacuated {
         /// The cluster.
         cluster: ClusterName,
         /// The new percentage of calls that go to other clusters.
         percent: u8,
     },
-    /// The terms of a cluster were changed. Since protocol 6.
+    /// The terms of a cluster were changed.
     TermsSet {
         /// The cluster.
         cluster: ClusterName,
         /// The change.
         change: TermsChange,
     },
-    /// A gateway was removed. Since protocol 6.
+    /// A gateway was removed.
     GatewayRemoved {
         /// The gateway's cluster.
         cluster: ClusterName,
         /// The gateway's name.
         gateway: Label,
     },
-    /// A gateway without a valid certificate was readmitted. Since protocol 6.
+    /// A gateway without a valid certificate was readmitted.
     Readmitted {
         /// The gateway's cluster.
         cluster: ClusterName,
         /// The gateway's name.
         gateway: Label,
     },
-    /// A root rotation proceeded without waiting for unreachable guests. Since protocol 6.
+    /// A root rotation proceeded without waiting for unreachable guests.
     GuestsSkipped {
         /// The skipped guest clusters.
         clusters: BTreeSet<ClusterName>,
@@ -197,7 +197,7 @@ pub struct AuditRecord {
     pub at: UnixMillis,
     /// The cluster whose gateway proposed the command.
     pub origin: ClusterName,
-    /// The person who ran the command. Absent for what gateways do by themselves. Since protocol 7.
+    /// The person who ran the command. Absent for what gateways do by themselves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<Attribution>,
     /// The event.

@@ -40,7 +40,7 @@ pub struct RegistryEntry {
     /// signatures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
-    /// The person who ran the command, for the audit log. Since protocol 7.
+    /// The person who ran the command, for the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attribution: Option<Box<SignedAttribution>>,
 }
@@ -80,7 +80,7 @@ pub enum Command {
         founder: Introduction,
         /// The certificates that the root signed for the first gateway.
         certificates: NodeCertificates,
-        /// Whether the new federation starts with cluster roles and signed commands enabled. Since protocol 5.
+        /// Whether the new federation starts with cluster roles and signed commands enabled.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         with_roles: bool,
     },
@@ -156,7 +156,7 @@ pub enum Command {
         /// The cluster.
         cluster: ClusterName,
     },
-    /// Makes the registry match a declaration. Since protocol 5.
+    /// Makes the registry match a declaration.
     Declare {
         /// The declaration.
         declaration: Declaration,
@@ -197,7 +197,7 @@ pub enum Command {
         node: NodeId,
         /// Its new east-west address.
         east_west: SocketAddr,
-        /// As in [`NodeRecord::advertised`]. Since protocol 5.
+        /// As in [`NodeRecord::advertised`].
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         advertised: Vec<HostPort>,
         /// The new address of its control port, if its cluster's sidecars can reach it.
@@ -212,7 +212,7 @@ pub enum Command {
         /// Whether to start or to end the drain.
         draining: bool,
     },
-    /// Moves a percentage of a cluster's calls to other clusters that run the same services. Since protocol 5.
+    /// Moves a percentage of a cluster's calls to other clusters that run the same services.
     Evacuate {
         /// The cluster.
         cluster: ClusterName,
@@ -264,30 +264,30 @@ pub enum Command {
         /// The services. Any that have been exported again keep their numbers.
         services: Vec<ServiceName>,
     },
-    /// Changes the terms of a cluster. Since protocol 6.
+    /// Changes the terms of a cluster.
     SetTerms {
         /// The cluster.
         cluster: ClusterName,
         /// The change.
         change: TermsChange,
     },
-    /// Removes individual gateways. Each affected cluster must keep at least one gateway. Since protocol 6.
+    /// Removes individual gateways. Each affected cluster must keep at least one gateway.
     RemoveGateways {
         /// The gateways.
         nodes: BTreeSet<NodeId>,
         /// The seconds for which workload certificates signed by these gateways stay trusted.
         grace_secs: u64,
     },
-    /// Denies the keys whose grace period is over. Since protocol 6.
+    /// Denies the keys whose grace period is over.
     DenyRetired,
-    /// Drops the denied keys whose certificates have all expired. Since protocol 7.
+    /// Drops the denied keys whose certificates have all expired.
     ForgetExpiredKeys,
-    /// Requests new certificates on behalf of a gateway that cannot request them itself. Since protocol 6.
+    /// Requests new certificates on behalf of a gateway that cannot request them itself.
     Readmit {
         /// The gateway's readmission request.
         request: Readmission,
     },
-    /// Lets a root rotation proceed without unreachable guest gateways. Since protocol 6.
+    /// Lets a root rotation proceed without unreachable guest gateways.
     SkipGuests {
         /// The digest of the new root's key.
         root: Digest,
@@ -302,6 +302,20 @@ pub enum Command {
         /// The service.
         service: ServiceName,
     },
+    /// Converts a stored registry without roles. Only the leader proposes it.
+    RecordRoles {
+        /// The clusters that vote.
+        voting: BTreeSet<ClusterName>,
+    },
+}
+
+impl Command {
+    /// The protocol that introduced the command, if the last release lacks it. A field that changes the effect of a
+    /// known command counts too.
+    #[must_use]
+    pub fn protocol(&self) -> Option<u32> {
+        matches!(self, Self::RecordRoles { .. }).then_some(8)
+    }
 }
 
 impl Command {
@@ -324,7 +338,7 @@ pub enum CarriedChange {
     Dismissal(ClusterName),
     /// A cluster was demoted to this role.
     Demotion(ClusterName, ClusterRole),
-    /// A cluster has these terms. Since protocol 6.
+    /// A cluster has these terms.
     Terms(ClusterName, MembershipTerms),
     /// Only these clusters may export. An empty set allows none.
     Exporters(ExportScope, BTreeSet<ClusterName>),
@@ -334,7 +348,7 @@ pub enum CarriedChange {
     Denial(ClusterName, Digest, UnixMillis),
     /// A gateway joined, with its cluster's role.
     Gateway(NodeId, Box<NodeRecord>, ClusterRole),
-    /// A gateway was removed. Since protocol 6.
+    /// A gateway was removed.
     Removal(NodeId),
     /// A gateway renewed its certificates.
     Renewal(NodeId, Issued),

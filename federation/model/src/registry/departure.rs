@@ -1,5 +1,7 @@
 //! Leaving and fencing. The keys of a departed cluster stay denied until their last certificate expires, so
 //! that none of its gateways can return with old data.
+//!
+//! Fences, denied keys, former roles and records against replay stay while they protect anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -308,12 +310,6 @@ impl Registry {
         let expired = self.denied.values().filter(|denied| denied.until <= now);
         let clusters: BTreeSet<&ClusterName> = expired.map(|denied| &denied.cluster).collect();
         clusters.into_iter().any(|cluster| self.check_denied_by_itself(cluster).is_err())
-    }
-
-    /// Whether a gateway needs protocol 7 to read this registry.
-    #[must_use]
-    pub fn needs_protocol_7(&self) -> bool {
-        self.has_forgotten_keys || self.has_attributions
     }
 
     pub(super) fn forget_expired_keys(&mut self, at: UnixMillis) -> Outcome {

@@ -120,7 +120,7 @@ pub struct Exports {
     by_cluster: OrdMap<ClusterName, ClusterExports>,
     /// The sum of [`Export::size`] over each cluster's exports.
     sizes: OrdMap<ClusterName, usize>,
-    /// The number of exports that [steer](Export::needs_protocol_5).
+    /// The number of exports that [steer](Export::steers).
     steering: usize,
 }
 
@@ -172,7 +172,7 @@ impl Exports {
         self.sizes.values().sum()
     }
 
-    /// Whether any export has a setting that needs protocol 5.
+    /// Whether any export [steers](Export::steers).
     #[must_use]
     pub fn uses_steering(&self) -> bool {
         self.steering > 0
@@ -192,9 +192,9 @@ impl Exports {
         let offers = self.by_service.get(&service).cloned().unwrap_or_default().with_export(&cluster, offer.clone());
         self.by_service.insert(service.clone(), offers);
         let size = offer.export.estimated_size();
-        self.steering += usize::from(offer.export.needs_protocol_5());
+        self.steering += usize::from(offer.export.steers());
         let before = self.by_cluster.entry(cluster.clone()).or_default().insert(service, offer);
-        self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.needs_protocol_5()));
+        self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.steers()));
         let sum = self.sizes.entry(cluster).or_default();
         *sum = *sum + size - before.map_or(0, |before| before.export.estimated_size());
     }
@@ -211,7 +211,7 @@ impl Exports {
         }
         if let Some(offered) = self.by_cluster.get_mut(cluster) {
             let removed = offered.remove(service);
-            self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.needs_protocol_5()));
+            self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.steers()));
             let size = removed.map_or(0, |offer| offer.export.estimated_size());
             if let Some(sum) = self.sizes.get_mut(cluster) {
                 *sum -= size;
@@ -340,15 +340,6 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    fn assign_address(&mut self, origin: &ClusterName, name: &ServiceName) {
-        // Earlier versions do not implement the quotas, but they cannot read a registry with signatures either.
-        if self.requires_signatures() {
-            self.vips.assign_to(origin, name);
-        } else {
-            self.vips.assign(name);
-        }
-    }
-
     /// Retires the virtual addresses of the per-cluster and per-instance names (aliases) in a cluster's current export
     /// of `service`.
     fn retire_aliases(&mut self, origin: &ClusterName, service: &ServiceName) {
@@ -361,8 +352,7 @@ impl Registry {
         self.retire_aliases(origin, service);
         match self.exports.remove(origin, service) {
             None => return Outcome::Unchanged,
-            // Withdrawing an export that is named like an alias must not retire the alias's address. Earlier versions
-            // have no aliases.
+            // Withdrawing an export that is named like an alias must not retire the alias's address.
             Some(0) if service.is_alias() && self.exports.uses_steering() => {}
             Some(0) => self.vips.retire(service),
             Some(_) => {}

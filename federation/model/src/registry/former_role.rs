@@ -75,10 +75,10 @@ impl Registry {
     }
 
     /// Checks that the default role of `token` gives `cluster` no more than it had. Such a token names no cluster, or
-    /// an earlier version has minted it.
+    /// was minted before the cluster left.
     ///
     /// # Errors
-    /// [`Refusal::NameDeclared`], which joining gateways of earlier versions understand too.
+    /// [`Refusal::NameDeclared`].
     pub fn check_former_role(&self, token: &Token, cluster: &ClusterName) -> Result<(), Refusal> {
         let Grant::Join(invitation) = &token.grant else { return Ok(()) };
         let has_default_role = invitation.if_dialed || invitation.role.is_none();

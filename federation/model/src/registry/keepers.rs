@@ -6,7 +6,7 @@ use super::audit::AuditEvent;
 use super::node::{NodeId, NodeRecord};
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
-use super::trust::{Custody, ENVELOPES_MAX, Envelopes, Trust};
+use super::trust::{Custody, ENVELOPES_MAX, Envelopes};
 use super::{Registry, limit_reached};
 use crate::name::ClusterName;
 use crate::value::digest::Digest;
@@ -16,25 +16,12 @@ impl Registry {
     /// Returns the gateways to seal a root's key to: the gateways of the keeper clusters. If there are too many, each
     /// cluster's oldest gateway is chosen first.
     #[must_use]
-    pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let allowed = self.members().filter(|(_, node)| self.may_keep_root_key(&node.cluster));
-        if self.roles().is_some() {
-            let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
-            let ranked = allowed
-                .map(|(id, node)| (*counts.entry(&node.cluster).and_modify(|rank| *rank += 1).or_default(), *id));
-            return ranked.collect::<BTreeSet<_>>().into_iter().map(|(_, id)| id).take(ENVELOPES_MAX).collect();
-        }
-        // Match version 0.2.0, whose gateways seal the key to the voters or to the named clusters, and would undo any
-        // other choice.
-        let (voting, others): (Vec<NodeId>, Vec<NodeId>) =
-            allowed.map(|(id, _)| *id).partition(|id| voters.contains(id));
-        let others = others.into_iter().filter(|_| self.trust().and_then(Trust::keepers).is_some());
-        voting.into_iter().chain(others).take(ENVELOPES_MAX).collect()
-    }
-
-    fn may_keep_root_key(&self, cluster: &ClusterName) -> bool {
-        let is_decided = self.roles().is_some() || self.trust().and_then(Trust::keepers).is_some();
-        !is_decided || self.role_of(cluster) == ClusterRole::Keeper
+    pub fn keepers(&self) -> BTreeSet<NodeId> {
+        let allowed = self.members().filter(|(_, node)| self.role_of(&node.cluster) == ClusterRole::Keeper);
+        let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
+        let ranked =
+            allowed.map(|(id, node)| (*counts.entry(&node.cluster).and_modify(|rank| *rank += 1).or_default(), *id));
+        ranked.collect::<BTreeSet<_>>().into_iter().map(|(_, id)| id).take(ENVELOPES_MAX).collect()
     }
 
     /// Sets the clusters that keep the roots' keys. With an empty set, the cluster roles determine the keepers.
@@ -84,7 +71,7 @@ impl Registry {
         for id in envelopes.0.keys() {
             let node = self.nodes.get(id).filter(|node| node.is_certified());
             let cluster = &node.ok_or(Refusal::NodeUnknown { node: *id })?.cluster;
-            if !self.may_keep_root_key(cluster) {
+            if self.role_of(cluster) != ClusterRole::Keeper && !self.seals_to_any_member() {
                 return Err(Refusal::NotKeeper { origin: cluster.clone() });
             }
         }

@@ -19,7 +19,7 @@ pub const ISSUED_MAX: usize = 8;
 
 /// Maximum number of names and addresses that one gateway advertises.
 pub const ADVERTISED_MAX: usize = 8;
-/// The placeholder for a gateway without an east-west address, because version 0.2.0 requires an address. It is in the
+/// The placeholder for a gateway without an east-west address, because the stored record requires one. It is in the
 /// discard prefix (RFC 6666).
 pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0)), 15_443);
 
@@ -73,8 +73,7 @@ pub struct Introduction {
     pub locality: Locality,
     /// The address at which other gateways and sidecars reach its east-west port.
     pub east_west: SocketAddr,
-    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address. Since
-    /// protocol 5.
+    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advertised: Vec<HostPort>,
     /// The public key to which secrets for this gateway are sealed.
@@ -138,8 +137,7 @@ pub struct NodeRecord {
     pub locality: Locality,
     /// The address at which peers reach the gateway's east-west port, or [`NO_ADDRESS`].
     pub east_west: SocketAddr,
-    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address. Since
-    /// protocol 5.
+    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advertised: Vec<HostPort>,
     /// The address at which its cluster's sidecars reach its control port, once it has reported one.

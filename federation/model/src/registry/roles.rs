@@ -1,7 +1,4 @@
 //! The role of each cluster: whether it keeps the root's key, votes, and exports services.
-//!
-//! A registry of version 0.2.0 has no roles until an administrator sets the first one, so that an upgrade gives no
-//! cluster more than it had, and can be rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,21 +23,19 @@ const KEEPER_RESERVATION_TTL: Duration = Duration::from_secs(600);
 pub type Roles = BTreeMap<ClusterName, ClusterRole>;
 
 impl Registry {
-    /// The recorded roles; `None` in a registry of version 0.2.0.
+    /// The recorded roles; `None` in a stored registry that still awaits [`Command::RecordRoles`](super::command::Command::RecordRoles).
     #[must_use]
     pub fn roles(&self) -> Option<&Roles> {
         self.federation()?.roles.as_ref()
     }
 
     /// Returns a cluster's effective role, which determines all its rights. A keeper list set by administrators
-    /// overrides the recorded role. Without recorded roles, the clusters that hold the root key are keepers. Pending
-    /// promotions are ignored.
+    /// overrides the recorded role. Pending promotions are ignored.
     #[must_use]
     pub fn role_of(&self, cluster: &ClusterName) -> ClusterRole {
         let recorded = match self.roles() {
             Some(roles) => roles.get(cluster).copied().unwrap_or(ClusterRole::Guest),
-            None if self.can_issue_certificates(cluster) => ClusterRole::Keeper,
-            None => ClusterRole::Voter,
+            None => self.unrecorded_role(cluster),
         };
         match self.trust().and_then(Trust::keepers) {
             Some(named) if named.contains(cluster) => ClusterRole::Keeper,
@@ -120,18 +115,6 @@ impl Registry {
         }
         let is_decided = self.trust().and_then(Trust::keepers).is_some();
         if is_decided || named.len() + unnamed > KEEPERS_DEFAULT { ClusterRole::Voter } else { ClusterRole::Keeper }
-    }
-
-    /// Records each cluster's effective role, if this upgraded registry has no recorded roles yet.
-    pub(super) fn enable_roles(&mut self) {
-        if self.roles().is_none() {
-            let fenced = self.departed.values().flat_map(|gone| gone.nodes.values());
-            let all = self.nodes.values().chain(fenced);
-            let roles = all.map(|node| (node.cluster.clone(), self.role_of(&node.cluster))).collect();
-            if let Some(federation) = self.federation_mut() {
-                federation.roles = Some(roles);
-            }
-        }
     }
 
     /// Records the role of `cluster`, if the registry has roles. `None` removes the cluster's role and terms.

@@ -65,7 +65,7 @@ pub(super) struct Rights {
     pub(super) export_rules: ExportRules,
     /// The time of each cluster's last departure.
     pub(super) departures: BTreeMap<ClusterName, UnixMillis>,
-    /// The clusters' terms. Since protocol 6.
+    /// The clusters' terms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) terms: Option<TermsByCluster>,
 }

@@ -1,7 +1,5 @@
 //! A cluster's terms: its membership settings other than its role. Its join token or an administrator sets them, never
 //! the cluster itself.
-//!
-//! A registry has terms from its first command of protocol 6 on. Until then, an upgrade can be rolled back.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Registry;
 use super::audit::AuditEvent;
-use super::command::{CarriedChange, Command};
 use super::outcome::{Outcome, Refusal};
-use super::token::ClusterRole::Untrusted;
-use super::token::{Grant, Invitation, Token};
+use super::token::Invitation;
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
 use crate::value::time::UnixMillis;
@@ -41,38 +37,6 @@ pub enum TermsChange {
     MayBeOff(bool),
 }
 
-impl Command {
-    /// Whether a gateway needs protocol 6 to read this command.
-    #[must_use]
-    pub fn needs_protocol_6(&self) -> bool {
-        match self {
-            Self::SetTerms { .. }
-            | Self::SkipGuests { .. }
-            | Self::Readmit { .. }
-            | Self::DenyRetired
-            | Self::RemoveGateways { .. } => true,
-            Self::MintToken { grant: Grant::Join(invitation), .. } => {
-                invitation.binds_region || invitation.may_be_off || invitation.role == Some(Untrusted)
-            }
-            Self::SetRole { role, .. } => *role == Untrusted,
-            Self::Declare { declaration, .. } => {
-                declaration.credentials.iter().flatten().any(|one| one.role == Untrusted)
-            }
-            Self::Merge { changes } => changes.iter().any(|change| {
-                matches!(
-                    change,
-                    CarriedChange::Terms(..)
-                        | CarriedChange::Removal(_)
-                        | CarriedChange::Demotion(_, Untrusted)
-                        | CarriedChange::Gateway(.., Untrusted)
-                )
-            }),
-            Self::SetExport { export, .. } => export.export_to().is_some(),
-            _ => false,
-        }
-    }
-}
-
 impl Invitation {
     /// Returns the terms of a new cluster that joins with this invitation.
     pub(super) fn membership_terms(&self) -> MembershipTerms {
@@ -82,7 +46,7 @@ impl Invitation {
 }
 
 impl Registry {
-    /// The membership settings of all clusters; `None` until the registry uses protocol 6.
+    /// The membership settings of all clusters; `None` until a command has needed them.
     #[must_use]
     pub fn terms(&self) -> Option<&TermsByCluster> {
         self.federation()?.terms.as_ref()
@@ -107,29 +71,6 @@ impl Registry {
     pub fn is_named_by_administrator(&self, cluster: &ClusterName) -> bool {
         self.is_administrator(cluster)
             || if self.terms().is_some() { self.terms_of(cluster).is_named } else { self.is_named_by_tokens(cluster) }
-    }
-
-    /// Whether other clusters' tokens have admitted `cluster`, and all of them state its name.
-    fn is_named_by_tokens(&self, cluster: &ClusterName) -> bool {
-        let admitted = |token: &&Token| token.minted_by != *cluster && self.has_admitted(token, cluster);
-        let names: Vec<bool> = self.tokens.values().filter(admitted).map(|token| token.is_of(cluster)).collect();
-        !names.is_empty() && !names.contains(&false)
-    }
-
-    /// Initializes the members' terms from the join tokens that are still on record, unless the registry already has
-    /// terms.
-    pub(super) fn enable_terms(&mut self) {
-        if self.terms().is_some() {
-            return;
-        }
-        let of = |cluster: &ClusterName| MembershipTerms {
-            is_named: self.is_named_by_tokens(cluster),
-            ..MembershipTerms::default()
-        };
-        let all = self.nodes.values().map(|node| (node.cluster.clone(), of(&node.cluster))).collect();
-        if let Some(federation) = self.federation_mut() {
-            federation.terms = Some(all);
-        }
     }
 
     /// Stores a cluster's membership settings, and applies their region to its gateways. Does nothing if the registry

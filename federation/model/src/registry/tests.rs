@@ -8,6 +8,7 @@ mod exposure;
 mod flood;
 mod form;
 mod former_roles;
+mod legacy;
 mod members;
 mod properties;
 mod rights;

@@ -73,7 +73,7 @@ pub enum ClusterRole {
     /// Neither keeps the root's key nor votes.
     Guest,
     /// A guest that may call and export services only where a rule names it, and whose reports about other members are
-    /// ignored. Since protocol 6.
+    /// ignored.
     Untrusted,
 }
 
@@ -137,23 +137,22 @@ pub struct Invitation {
     pub from: Option<IpNet>,
     /// The number of gateways that may join.
     pub uses: u32,
-    /// The role that a new cluster gets when it joins; voter by default. Since protocol 5.
+    /// The role that a new cluster gets when it joins; voter by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClusterRole>,
-    /// Whether the cluster joins as a guest, and gets `role` only once another cluster has connected to it. Since
-    /// protocol 5.
+    /// Whether the cluster joins as a guest, and gets `role` only once another cluster has connected to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_dialed: bool,
-    /// Whether a gateway may replace a running one of the same name. Since protocol 5.
+    /// Whether a gateway may replace a running one of the same name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
-    /// Set if the token is a credential, which has no limit on its uses. Since protocol 5.
+    /// Set if the token is a credential, which has no limit on its uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting: Option<CredentialTerms>,
-    /// Whether a new cluster is pinned to `region` after it joins. Since protocol 6.
+    /// Whether a new cluster is pinned to `region` after it joins.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds_region: bool,
-    /// Whether a new cluster may be switched off without an alert. Since protocol 6.
+    /// Whether a new cluster may be switched off without an alert.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_off: bool,
 }

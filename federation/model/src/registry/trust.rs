@@ -91,7 +91,7 @@ pub struct Rotation {
     pub started_at: UnixMillis,
     /// The gateways that have completed the phase, together with their sidecars.
     pub done: BTreeSet<NodeId>,
-    /// The unreachable guest gateways that the rotation does not wait for. Since protocol 6.
+    /// The unreachable guest gateways that the rotation does not wait for.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skipped: BTreeSet<NodeId>,
 }
@@ -119,7 +119,7 @@ pub struct Trust {
     /// The clusters that may keep the roots' keys. If `None`, the cluster roles determine the keepers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
-    /// Signed proofs of the root rotations that guests have missed, oldest first. Since protocol 6.
+    /// Signed proofs of the root rotations that guests have missed, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     successions: Vec<Succession>,
 }

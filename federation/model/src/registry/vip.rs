@@ -148,10 +148,8 @@ struct StoredVipTable {
     assigned: OrdMap<ServiceName, VipNumber>,
     /// Withdrawn services, the longest withdrawn first.
     retired: Vec<ServiceName>,
-    /// Since protocol 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     free: Vec<VipNumber>,
-    /// Since protocol 4.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     held: BTreeMap<ClusterName, Vec<VipNumber>>,
 }
@@ -300,12 +298,6 @@ impl VipTable {
         self.len() + HEADROOM > size - 2 || self.held.values().any(|held| held.numbers.len() + HEADROOM > size / 4 * 3)
     }
 
-    /// Whether the table uses fields that were added in protocol 4.
-    #[must_use]
-    pub fn needs_protocol_4(&self) -> bool {
-        !self.free.is_empty() || !self.held.is_empty()
-    }
-
     /// Frees the number of a withdrawn service. Returns `false` if the service is exported or has no number.
     pub(crate) fn release(&mut self, service: &ServiceName) -> bool {
         if !self.retired.turns.contains_key(service) {
@@ -378,7 +370,6 @@ mod tests {
             table.assign(&service(number));
             assert_eq!(table.get(&service(number)), Some(VipNumber(expected)));
         }
-        assert!(!table.needs_protocol_4());
     }
 
     #[test]

@@ -20,15 +20,6 @@ pub const VOTERS_MAX: usize = 7;
 /// The smallest voter set that survives the loss of a voter.
 pub const VOTERS_MIN: usize = 3;
 
-/// The limits of a voter set.
-#[derive(Clone, Copy, Debug)]
-pub struct VoterLimits {
-    /// The maximum number of voters.
-    pub voters_max: usize,
-    /// Whether several gateways of one cluster may vote. Gateways of version 0.2.0 expect that they do not.
-    pub allows_siblings: bool,
-}
-
 /// A member as the leader sees it.
 #[derive(Clone, Debug)]
 pub struct VoterCandidate {
@@ -57,12 +48,12 @@ impl VoterCandidate {
     }
 }
 
-/// The voters that the registry should have next: one step towards the best set within `limits`.
+/// The voters that the registry should have next: one step towards the best set of at most `voters_max`.
 ///
 /// The result is empty only when no candidate is eligible or already a voter.
 #[must_use]
-pub fn next_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
-    let wanted = best_voters(candidates, limits);
+pub fn next_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, voters_max: usize) -> BTreeSet<NodeId> {
+    let wanted = best_voters(candidates, voters_max);
     let current: BTreeSet<NodeId> = candidates.iter().filter(|(_, one)| one.is_voter).map(|(id, _)| *id).collect();
     if wanted.len() != current.len() || current.is_empty() {
         return resized_voters(&wanted, &current, candidates);
@@ -111,13 +102,13 @@ fn clusters_of<'a>(
 }
 
 /// The best set of voters.
-fn best_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
+fn best_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, voters_max: usize) -> BTreeSet<NodeId> {
     // Ineligible learners are excluded. An unresponsive voter stays a candidate in case there is no replacement.
     let mut waiting: Vec<(&NodeId, &VoterCandidate)> =
         candidates.iter().filter(|(_, one)| one.eligible || one.is_voter).collect();
     let clusters: BTreeSet<&ClusterName> = waiting.iter().map(|(_, one)| &one.cluster).collect();
-    let with_siblings = if limits.allows_siblings { waiting.len().min(VOTERS_MIN) } else { 0 };
-    let voter_count = largest_odd(clusters.len().max(with_siblings).min(limits.voters_max));
+    let with_siblings = waiting.len().min(VOTERS_MIN);
+    let voter_count = largest_odd(clusters.len().max(with_siblings).min(voters_max));
     let may_share = voter_count <= with_siblings;
     let mut chosen = VoterSet::default();
     while chosen.members.len() < voter_count {
@@ -204,12 +195,8 @@ mod tests {
         }
     }
 
-    fn one_voter_per_cluster(voters_max: usize) -> VoterLimits {
-        VoterLimits { voters_max, allows_siblings: false }
-    }
-
     fn plan_of(candidates: &[(NodeId, VoterCandidate)]) -> Vec<NodeId> {
-        next_voters(&candidates.iter().cloned().collect(), one_voter_per_cluster(VOTERS_DEFAULT)).into_iter().collect()
+        next_voters(&candidates.iter().cloned().collect(), VOTERS_DEFAULT).into_iter().collect()
     }
 
     #[test]
@@ -261,7 +248,7 @@ mod tests {
         let candidates: BTreeMap<NodeId, VoterCandidate> =
             (1..9_u8).map(|id| (u64::from(id), candidate(id, "r1", id == 1, true))).collect();
         for (voters_max, voters) in [(1, 1), (2, 1), (3, 3), (5, 5), (7, 7), (8, 7)] {
-            assert_eq!(next_voters(&candidates, one_voter_per_cluster(voters_max)).len(), voters, "{voters_max}");
+            assert_eq!(next_voters(&candidates, voters_max).len(), voters, "{voters_max}");
         }
     }
 
@@ -296,7 +283,7 @@ mod tests {
         #[test]
         fn next_voter_set_has_odd_size_and_distinct_clusters(candidates in any_candidates(), voters_max in 1..9_usize) {
             let eligible = candidates.values().any(|one| one.eligible || one.is_voter);
-            let voters = next_voters(&candidates, one_voter_per_cluster(voters_max));
+            let voters = next_voters(&candidates, voters_max);
             prop_assert_eq!(voters.is_empty(), !eligible);
             prop_assert!(voters.is_empty() || voters.len() % 2 == 1);
             prop_assert!(voters.len() <= voters_max);
@@ -312,7 +299,7 @@ mod tests {
             let mut steps = 0;
             loop {
                 let before = voters_of(&current);
-                let after = next_voters(&current, one_voter_per_cluster(voters_max));
+                let after = next_voters(&current, voters_max);
                 if after == before || after.is_empty() {
                     break;
                 }

@@ -35,10 +35,6 @@ use crate::rules::selector::Selector;
 pub use caller::{Caller, CallerIdentity, ClientAddress, has_ingress_account};
 pub use judge::{AccessRequest, AppliedPolicy, Audited, AuthzDenial, HttpRequest, MTLS, Permitted, evaluate_policies};
 
-/// The first version of the rule format that supports `AUDIT` policies.
-const AUDIT_FORM: u32 = 4;
-/// The first version that supports dry runs.
-const DRY_RUN_FORM: u32 = 6;
 /// Maximum total of rules, sources, operations and values in one policy: each request may be compared with all of them.
 pub const SIZE_MAX: usize = 4_096;
 
@@ -87,15 +83,10 @@ pub enum AuthzAction {
 }
 
 impl AuthzAction {
-    /// Returns the first version of the rule format that has the action, if it only logs. Older sidecars can do without
-    /// such a policy, because it protects nothing.
+    /// Whether the action only logs, and protects nothing.
     #[must_use]
-    pub fn logs_since(&self) -> Option<u32> {
-        match self {
-            Self::Allow | Self::Deny | Self::Custom(_) => None,
-            Self::Audit => Some(AUDIT_FORM),
-            Self::DryAllow | Self::DryDeny => Some(DRY_RUN_FORM),
-        }
+    pub fn only_logs(&self) -> bool {
+        matches!(self, Self::Audit | Self::DryAllow | Self::DryDeny)
     }
 
     /// Whether a match admits the request.
@@ -228,10 +219,6 @@ impl<T> ValueMatch<T> {
         (self.any_of.is_empty() || self.any_of.iter().any(&is_match)) && !self.none_of.iter().any(&is_match)
     }
 
-    fn values(&self) -> impl Iterator<Item = &T> {
-        self.any_of.iter().chain(&self.none_of)
-    }
-
     fn size(&self) -> usize {
         self.any_of.len() + self.none_of.len()
     }
@@ -273,17 +260,6 @@ impl AccessRules {
             AuthzAction::Audit | AuthzAction::DryAllow | AuthzAction::DryDeny => false,
         }
     }
-
-    /// Returns the first version of the rule format that can express the policy ([`FORM`](crate::rules::FORM)).
-    #[must_use]
-    pub fn form(&self) -> u32 {
-        if self.action.logs_since().is_some() {
-            return 1;
-        }
-        let is_first = matches!(self.action, AuthzAction::Allow | AuthzAction::Deny)
-            && self.rules.iter().all(AuthzRule::is_of_first_form);
-        if is_first { 1 } else { 3 }
-    }
 }
 
 impl AuthzRule {
@@ -314,18 +290,6 @@ impl AuthzRule {
         self.operations().any(|one| !(one.methods.is_any() && one.paths.is_any() && one.hosts.is_any()))
             || self.from.iter().any(has_token)
             || self.when.iter().any(is_of_request)
-    }
-
-    /// Whether version 1 of the rule format can express the rule.
-    fn is_of_first_form(&self) -> bool {
-        let is_first_source = |source: &AuthzSource| {
-            source.addresses.is_any() && source.client_addresses.is_any() && source.token_principals.is_any()
-        };
-        let has_template =
-            |paths: &ValueMatch<Pattern>| paths.values().any(|path| matches!(path, Pattern::Template(_)));
-        let is_first_operation =
-            |operation: &AuthzOperation| operation.hosts.is_any() && !has_template(&operation.paths);
-        self.when.is_empty() && self.from.iter().all(is_first_source) && self.to.iter().all(is_first_operation)
     }
 }
 

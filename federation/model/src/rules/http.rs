@@ -11,7 +11,6 @@
 pub mod authorizer;
 mod backend;
 mod callers;
-mod form;
 mod host;
 mod limit;
 mod path;

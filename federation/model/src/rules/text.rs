@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Maximum memory of one compiled regular expression: enough for RE2's longest repetition, `{1,1000}`.
 const REGEX_BYTES_MAX: usize = 128 * 1024;
-/// The same in a [`Replacement`], and in sidecars before version 6 of the rule format.
+/// The same in a [`Replacement`], and for an expression that needs no translation.
 const SMALL_REGEX_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of capture groups, including the whole match. The cost of matching grows with their number.
 const GROUPS_MAX: usize = 17;
@@ -43,15 +43,6 @@ impl TextMatch {
         }
     }
 
-    /// Returns the first version of the rule format that can express it ([`FORM`](crate::rules::FORM)).
-    #[must_use]
-    pub fn form(&self) -> u32 {
-        match self {
-            Self::Exact(_) => 0,
-            Self::Regex(regex) => regex.form(),
-        }
-    }
-
     /// Whether `text` matches.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
@@ -68,8 +59,6 @@ impl TextMatch {
 pub struct Regex {
     written: String,
     matcher: Matcher,
-    /// Whether sidecars before version 6 of the rule format can compile it.
-    is_plain: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -99,12 +88,6 @@ impl Regex {
             Matcher::Whole(whole) => whole.is_match(text),
         }
     }
-
-    /// Returns the first version of the rule format that can express it ([`FORM`](crate::rules::FORM)).
-    #[must_use]
-    pub fn form(&self) -> u32 {
-        if self.is_plain { 2 } else { 6 }
-    }
 }
 
 impl FromStr for Regex {
@@ -117,15 +100,10 @@ impl FromStr for Regex {
             compile(&format!("^(?:{text})$"), size_max)
         };
         let plain = whole(written, SMALL_REGEX_BYTES_MAX);
-        let is_plain = plain.is_ok();
         let whole = plain.or_else(|_| whole(&re2::translate(written), REGEX_BYTES_MAX))?;
         let prefix = written.strip_suffix(ANYTHING).map(|literal| (literal, literal.replace('\\', "")));
         let prefix = prefix.filter(|(literal, prefix)| escape(prefix) == *literal).map(|(_, prefix)| prefix);
-        Ok(Self {
-            written: written.to_owned(),
-            matcher: prefix.map_or(Matcher::Whole(whole), Matcher::Prefix),
-            is_plain,
-        })
+        Ok(Self { written: written.to_owned(), matcher: prefix.map_or(Matcher::Whole(whole), Matcher::Prefix) })
     }
 }
 

@@ -303,7 +303,7 @@ pub struct CircuitBreaker {
     pub pending: usize,
     /// Maximum number of retries in flight.
     pub retries: usize,
-    /// Whether a rule states the limit of requests. Earlier versions send only the number.
+    /// Whether a rule states the limit of requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_requests_stated: bool,
 }

@@ -42,17 +42,17 @@ pub struct ExportedOptions {
     /// Its `exportedAnnotations`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// The traffic share or priority that the export requests. Since protocol 5.
+    /// The traffic share or priority that the export requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<TrafficClaim>,
-    /// Whether the export has a per-cluster name and virtual address. Since protocol 5.
+    /// Whether the export has a per-cluster name and virtual address.
     #[serde(skip_serializing_if = "Not::not")]
     pub has_cluster_name: bool,
     /// The host names of a headless service's instances, ready or not, which get a virtual address in clusters without
-    /// Kubernetes. Set only in exports. Since protocol 5.
+    /// Kubernetes. Set only in exports.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub instances: BTreeSet<Label>,
-    /// The clusters that may call the instances. Since protocol 6.
+    /// The clusters that may call the instances.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub export_to: Option<Arc<ExportTo>>,
 }
@@ -192,7 +192,7 @@ impl ExportedOptions {
 
     /// Whether any setting requires protocol version 5.
     #[must_use]
-    pub fn needs_protocol_5(&self) -> bool {
+    pub fn steers(&self) -> bool {
         self.claim.is_some() || self.has_cluster_name || !self.instances.is_empty()
     }
 

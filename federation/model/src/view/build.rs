@@ -72,8 +72,6 @@ pub struct ViewSources {
     pub has_overload_protection: bool,
     /// The rules that confine calls to some regions and clusters.
     pub residency: Arc<DataResidency>,
-    /// Whether exported services use the portable hash for session affinity.
-    pub has_portable_affinity: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
@@ -168,11 +166,7 @@ impl ViewSources {
             let recorded = || DialTargets { addresses: vec![node.east_west], ..DialTargets::default() };
             let DialTargets { addresses, fallbacks, is_indirect, is_refusing } =
                 self.targets.get(id).cloned().unwrap_or_else(recorded);
-            let (reach, supports_affinity, can_select_sidecar) = self
-                .peers
-                .get(id)
-                .map(|peer| (peer.reach, peer.supports_affinity, peer.can_select_sidecar))
-                .unwrap_or_default();
+            let reach = self.peers.get(id).map(|peer| peer.reach).unwrap_or_default();
             for (number, east_west) in (0..).zip(addresses) {
                 let name = node.gateway.clone();
                 let fallbacks = fallbacks.clone();
@@ -184,8 +178,6 @@ impl ViewSources {
                     reach,
                     is_refusing,
                     has_health_stream: self.peers.get(id).is_some_and(PeerHealth::has_health_stream),
-                    supports_affinity,
-                    can_select_sidecar,
                 };
                 cluster.gateways.insert(id + number * ADDRESS_ID_STRIDE, gateway);
             }
@@ -256,7 +248,7 @@ impl ViewSources {
             headless,
             aliased_instances: aliased.unwrap_or_default(),
             options,
-            portable_affinity: (self.has_portable_affinity && is_exported).then(|| self.site.cluster.clone()),
+            portable_affinity: is_exported.then(|| self.site.cluster.clone()),
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
             ..Service::new(name.clone())
         };

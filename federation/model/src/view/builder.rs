@@ -273,9 +273,6 @@ impl<'a> SourcesChange<'a> {
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
         touched.extend(before.history.services.diff(&now.history.services).map(key));
-        if before.has_portable_affinity != now.has_portable_affinity {
-            touched.extend(self.view.services.keys());
-        }
         touched.extend(self.residency_before.changed_backends(self.residency));
         touched.extend(now.services_with_changed_standbys(before, self.view));
         self.touched_by_aliases(&mut touched);

@@ -45,8 +45,7 @@ impl DirectPolicies {
 
     /// Whether any of the policies does more than log.
     fn can_refuse(&self) -> bool {
-        !self.authentications.is_empty()
-            || self.authorizations.values().any(|policy| policy.says.action.logs_since().is_none())
+        !self.authentications.is_empty() || self.authorizations.values().any(|policy| !policy.says.action.only_logs())
     }
 
     /// Returns the rules for JWTs.

@@ -29,10 +29,6 @@ pub struct GatewayEndpoint {
     pub is_refusing: bool,
     /// Whether its health reports arrive directly. Other reports may be outdated: a hub can fall silent unnoticed.
     pub has_health_stream: bool,
-    /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
-    pub supports_affinity: bool,
-    /// Whether it forwards a session to the specific sidecar that the TLS server name selects.
-    pub can_select_sidecar: bool,
 }
 
 /// Another member of the federation.
@@ -46,8 +42,7 @@ pub struct RemoteCluster {
     pub proximity: Proximity,
     /// The trust level of callers from this cluster.
     pub trust: ClusterTrust,
-    /// The cluster's gateways, by id. Each additional address of a gateway is listed under a separate id, so that
-    /// sidecars of version 0.2.0 use it too.
+    /// The cluster's gateways, by id. Each additional address of a gateway is listed under a separate id.
     pub gateways: BTreeMap<NodeId, GatewayEndpoint>,
 }
 
@@ -62,15 +57,6 @@ impl RemoteCluster {
     pub fn is_refusing_at(&self, east_west: SocketAddr) -> bool {
         let mut there = self.gateways.values().filter(|gateway| gateway.east_west == east_west).peekable();
         there.peek().is_some() && there.all(|gateway| gateway.is_refusing)
-    }
-
-    /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support
-    /// this, unless they are down, because a load balancer may choose any of them.
-    #[must_use]
-    pub fn can_select_sidecar_at(&self, east_west: SocketAddr) -> bool {
-        let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
-        there().any(|gateway| gateway.can_select_sidecar)
-            && there().all(|gateway| gateway.can_select_sidecar || gateway.reach == Reach::Down)
     }
 }
 

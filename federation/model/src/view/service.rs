@@ -240,8 +240,7 @@ impl Service {
     }
 
     /// Whether a route backend that names this service resolves only to local instances. That is the case if the
-    /// cluster does not export the service, or the call was to a ClusterIP. Gateways before version 0.4.0 do not send
-    /// `is_private` to their sidecars.
+    /// cluster does not export the service, or the call was to a ClusterIP.
     #[must_use]
     pub fn is_local_backend(&self, called: Extent) -> bool {
         self.is_private

@@ -177,7 +177,6 @@ impl World {
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
             has_flat_network: false,
-            has_portable_affinity: true,
             has_brownout_failover: true,
             has_overload_protection: true,
             health_path: None,

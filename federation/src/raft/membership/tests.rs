@@ -3,7 +3,6 @@
 use isthmus_model::fixture;
 
 use super::*;
-use crate::raft::protocol::Spoken;
 
 fn member(id: NodeId) -> (NodeId, NodeRecord) {
     let key = u8::try_from(id).expect("small");
@@ -35,13 +34,7 @@ fn next_step_of(members: &BTreeMap<NodeId, NodeRecord>, view: &MembershipView) -
 fn all_eligible(members: &BTreeMap<NodeId, NodeRecord>, voters_max: usize) -> VoterEligibility<'_> {
     let clusters = members.values().map(|node| &node.cluster).collect();
     let administrators = members.values().take(1).map(|node| &node.cluster).collect();
-    VoterEligibility {
-        clusters,
-        administrators,
-        required_clusters: BTreeSet::new(),
-        keepers: None,
-        limits: VoterLimits { voters_max, allows_siblings: true },
-    }
+    VoterEligibility { clusters, administrators, keepers: None, voters_max }
 }
 
 #[test]
@@ -184,7 +177,7 @@ fn non_keeper_is_not_promoted_while_a_keeper_cluster_is_down() {
     );
 }
 
-/// Returns the next Raft membership change for a registry without cluster roles, whose gateways all speak protocol 5.
+/// Returns the next Raft membership change for a registry without cluster roles.
 fn next_step_without_roles(
     clusters: &[u8],
     voters: &[NodeId],
@@ -195,24 +188,15 @@ fn next_step_without_roles(
     let mut stored = serde_json::to_value(Registry::default()).expect("serializable");
     stored["nodes"] = serde_json::to_value(&members).expect("serializable");
     let registry: Registry = serde_json::from_value(stored).expect("a registry");
-    let protocols = Protocols::new(watch::channel(Arc::default()).1, Default::default());
-    members.keys().for_each(|id| protocols.record_range(*id, Spoken::supported()));
-    next_step(&members, &VoterEligibility::from_registry(&registry, &view, &protocols, 5), &view)
+    next_step(&members, &VoterEligibility::from_registry(&registry, &view, 5), &view)
 }
 
 #[test]
-fn upgrade_leaves_the_set_of_voting_clusters_unchanged() {
+fn no_cluster_gains_a_vote_before_roles_are_recorded() {
     assert_eq!(next_step_without_roles(&[1, 1, 2, 2, 3], &[1], |_, _| ()), None);
     assert_eq!(
         next_step_without_roles(&[1, 1, 1, 2], &[1], |_, _| ()),
         Some(MembershipStep::SetVoters([1, 2, 3].into()))
     );
-    assert_eq!(next_step_without_roles(&[1, 2, 3, 1], &[1, 2, 3], |_, view| _ = view.silent.insert(3)), None);
-    let is_replaced = |is_in_step: bool| {
-        next_step_without_roles(&[1, 2, 3, 3], &[1, 2, 3], |members, view| {
-            members.remove(&3);
-            view.in_step.retain(|id| is_in_step || *id != 4);
-        })
-    };
-    assert_eq!([is_replaced(false), is_replaced(true)], [None, Some(MembershipStep::SetVoters([1, 2, 4].into()))]);
+    assert_eq!(next_step_without_roles(&[1, 2, 3, 4], &[1, 2, 3], |_, view| _ = view.silent.insert(3)), None);
 }

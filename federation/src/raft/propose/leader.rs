@@ -25,7 +25,7 @@ use crate::raft::quota::WriteQuotas;
 use crate::raft::resignations::{Resignation, Resignations};
 use crate::raft::types::Raft;
 use crate::raft::writer::{WriteOutcome, WriteReservation, Writer};
-use crate::raft::{attribution, codec, signature};
+use crate::raft::{codec, signature};
 use crate::rpc::caller;
 
 /// Writes to the local replica, if it leads. Clones share it.
@@ -63,12 +63,6 @@ impl Local {
             return ProposeOutcome::Elsewhere(metrics.current_leader.filter(|leader| *leader != metrics.id));
         }
         let replicas = metrics.membership_config.membership();
-        if let Command::Readmit { request } = &command
-            && signature::verify_readmission(request).is_ok()
-            && matches!(self.protocols.registry().check_readmission(request), Ok(Some(_)))
-        {
-            self.protocols.record_readmission(request.node);
-        }
         if let Err(why) = self.protocols.check_command(&command, metrics.id, replicas) {
             return ProposeOutcome::Failed(why.to_string());
         }
@@ -82,16 +76,11 @@ impl Local {
         };
         let is_urgent = self.quotas.is_urgent(&origin, &command);
         let registry = self.protocols.registry();
-        // Gateways of earlier versions do not understand signed entries.
+        // No replica verifies a signature that the registry does not require.
         let signature = signature.filter(|_| registry.requires_signatures());
-        let mut entry = RegistryEntry { origin, at, command, signature, attribution };
+        let entry = RegistryEntry { origin, at, command, signature, attribution };
         if let Some(Err(refusal)) = entry.attribution.as_ref().map(|attribution| attribution.by.check()) {
             return ProposeOutcome::Settled(Err(refusal), 0);
-        }
-        if entry.attribution.is_some()
-            && !attribution::may_write(&registry, &entry, metrics.id, self.protocols.last_known())
-        {
-            entry.attribution = None;
         }
         // Refuse a badly signed entry before appending it, so that such entries cannot fill the log.
         let signed =
@@ -152,7 +141,7 @@ impl Local {
 
     /// Refuses a join with a credential unless all gateways of its cluster have been unresponsive for the credential's
     /// `silence_secs`. Only the leader, `own`, is in contact with all of them. Also refuses a name or a default role
-    /// that the token does not permit, which older replicas would accept.
+    /// that the token does not permit, which old entries must still replay with.
     fn check_redemption(&self, registry: &Registry, entry: &RegistryEntry, own: NodeId) -> Result<(), Refusal> {
         let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
         let Ok(token) = registry.token(id) else { return Ok(()) };
@@ -224,6 +213,7 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
             Err(Status::permission_denied("a token is redeemed with its secret"))
         }
         Command::ReleaseAddresses { .. }
+        | Command::RecordRoles { .. }
         | Command::RequireSignatures
         | Command::DenyRetired
         | Command::ForgetExpiredKeys => Err(Status::permission_denied("only the registry's leader does this")),

@@ -60,7 +60,7 @@ impl PeerProtocols {
 
     fn adopt_if_newer(&self, gateway: NodeId, report: ProtocolReport) {
         self.0.send_if_modified(|all| {
-            // Reports that version 0.4.0 saved have no time. Upgrades are more common than downgrades.
+            // A saved report may have no time. Upgrades are more common than downgrades.
             if all.get(&gateway).is_some_and(|known| (known.at, known.protocol) >= (report.at, report.protocol)) {
                 return false;
             }

@@ -142,7 +142,7 @@ async fn a_crash_after_any_sync_loses_nothing_acknowledged() {
     }
 }
 
-/// Isthmus 0.1.0 deleted the entries before the snapshot was written. A crash in between left this file.
+/// A stored file may lack entries that were deleted before their snapshot was written.
 #[tokio::test]
 async fn a_file_with_neither_snapshot_nor_log_can_be_opened() {
     let dir = tempfile::tempdir().expect("a directory");

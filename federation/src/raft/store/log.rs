@@ -111,7 +111,7 @@ pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> R
     if last_purged(file)?.index() <= snapshot.index() {
         return Ok(());
     }
-    // Isthmus 0.1.0 deleted the entries at once. Rows after the gap are useless.
+    // A stored log may have a gap, from a crash between a purge and its snapshot. Rows after the gap are useless.
     let is_contiguous = index_range(file)?.is_none_or(|(first, _)| first <= snapshot.next_index());
     let last = last_row(file)?.filter(|_| is_contiguous).or(snapshot);
     let committed = last_committed(file)?.filter(|committed| Some(committed.index) <= last.index()).or(snapshot);

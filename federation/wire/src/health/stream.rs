@@ -29,7 +29,7 @@ struct RepeatedField(&'static str, &'static [u32], usize);
 
 /// The entry limit of each repeated field. Service lists get twice the limit, because one message can withdraw all
 /// services and add as many new ones.
-const REPEATED_FIELDS: [RepeatedField; 20] = [
+const REPEATED_FIELDS: [RepeatedField; 19] = [
     RepeatedField("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
     RepeatedField("health.services.accounts", &[1, 4], SERVERS_PER_CLUSTER_MAX),
     RepeatedField("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
@@ -45,7 +45,6 @@ const REPEATED_FIELDS: [RepeatedField; 20] = [
     // The packed ids need not be counted singly: they take as much memory as on the wire.
     RepeatedField("health.sidecars", &[10, 2, 2], SIDECARS_PER_CLUSTER_MAX),
     RepeatedField("health.links", &[12], 1),
-    RepeatedField("health.links.attached", &[12, 2], NODES_MAX),
     RepeatedField("health.links.undialed", &[12, 3], NODES_MAX),
     RepeatedField("health.links.absent", &[12, 4], NODES_MAX),
     RepeatedField("health.links.heard", &[12, 5], NODES_MAX),
@@ -164,16 +163,12 @@ mod tests {
                 groups: vec![SidecarGroup { variant: None, ids: vec![1] }],
             }],
             clock: 7,
-            links: Some(crate::peer::Links {
-                attached: vec![Default::default(); 2],
-                absent: vec![1],
-                ..Default::default()
-            }),
+            links: Some(crate::peer::Links { absent: vec![1], ..Default::default() }),
             ..HealthUpdate::default()
         };
         let mut counts = [0; REPEATED_FIELDS.len()];
         count_entries(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
-        assert_eq!(counts, [0, 0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0, 0]);
+        assert_eq!(counts, [0, 0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 0, 1, 0, 0, 0]);
         assert_eq!(decode(&update.encode_to_vec()), Ok(update));
     }
 

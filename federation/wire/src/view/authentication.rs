@@ -16,9 +16,6 @@ use crate::control::{self, KeyType, token_place};
 use crate::error::WireError;
 use crate::field;
 
-/// The first version of the rule format with JWT policies.
-pub const FORM: u32 = 3;
-
 /// Policies by name.
 pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 

@@ -23,7 +23,7 @@ use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
 
 use super::routes::{checked, decode_header_fields, encode_header_field, millis};
-use super::{AUTHORIZATIONS_MAX, Asked, authentication, export_to, plugins, scopes};
+use super::{AUTHORIZATIONS_MAX, Asked, authentication, scopes};
 use crate::control;
 use crate::control::access_condition::About;
 use crate::error::WireError;
@@ -32,44 +32,9 @@ use crate::field;
 /// Policies by name.
 pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 
-/// Whether the sidecar is too old to understand a policy that applies to its workload. Its view then omits the
-/// workload's own endpoints, so it admits no peer. A sidecar that accepts plaintext clients continues to accept them.
-#[must_use]
-pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
-    applicable_policies(full, asked).any(|(_, policy)| policy.says.form() > asked.rules_form)
-        || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
-        || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
-}
-
-/// The first version of the rule format with templates for principals.
-const TEMPLATES_FORM: u32 = 6;
-
-/// Returns the rules for a sidecar that would refuse a template, and the whole update with it. A template stands for
-/// the other clusters, beside a pattern for the own one.
-fn without_templates(says: &AccessRules) -> Arc<AccessRules> {
-    let mut says = says.clone();
-    for AuthzRule { from, when, .. } in &mut says.rules {
-        let further = when
-            .iter_mut()
-            .filter_map(|one| if let AuthzCondition::Source(source) = one { Some(source) } else { None });
-        for AuthzSource { principals, .. } in from.iter_mut().chain(further) {
-            for patterns in [&mut principals.any_of, &mut principals.none_of] {
-                patterns.retain(|pattern| !matches!(pattern, Pattern::Template(_)));
-            }
-        }
-    }
-    Arc::new(says)
-}
-
 /// Returns the policies that apply to the sidecar's workload, or a single deny-all policy if there are too many.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
-    let adapted = |policy: AuthorizationPolicy| match asked.rules_form {
-        ..TEMPLATES_FORM => AuthorizationPolicy { says: without_templates(&policy.says), ..policy },
-        _ => policy,
-    };
-    let mut policies: Authorizations =
-        applicable_policies(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
-    policies.extend(export_to::legacy_deny_policies(full, asked));
+    let policies = applicable_policies(full, asked).map(|(name, policy)| (name.clone(), policy)).collect();
     within_limit(policies)
 }
 
@@ -87,10 +52,9 @@ fn applicable_policies<'a>(
     full: &'a View,
     asked: &'a Asked,
 ) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
-    let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
     full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says, is_broken })| {
         let selects = asked.sidecar_selectors(full, selects);
-        let applies = !selects.is_empty() && is_known(says);
+        let applies = !selects.is_empty();
         applies.then(|| (name, AuthorizationPolicy { selects, says: says.clone(), is_broken: *is_broken }))
     })
 }

@@ -135,8 +135,6 @@ fn gateway_endpoint(record: &control::Gateway) -> Result<GatewayEndpoint, WireEr
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,
         reach,
         has_health_stream: !record.lacks_health_stream,
-        supports_affinity: record.supports_affinity,
-        can_select_sidecar: record.can_select_sidecar,
     })
 }
 

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::rules::external::ExternalHosts;
-use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::service::Endpoint;
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, DirectPolicyIndex, PolicyTarget, RemoteBackend, Service, Site, View};
 
-use super::{Asked, authentication, authorization, direct, encode, external, plugins, residency};
+use super::{Asked, authentication, authorization, direct, encode, external, plugins};
 use crate::control;
 
 /// Returns the next view of a sidecar that has `from` and subscribes to `asked`, given the gateway's `full` view, and
@@ -50,16 +49,17 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             None => drop(absent.insert(name.clone())),
         }
     }
-    let own = asked.own_address.filter(|_| asked.rules_form >= external::FORM);
-    let egress = own.and_then(|own| full.egress_for(PolicyTarget::Workload(asked.workload.as_ref(), own))).cloned();
+    let egress = asked
+        .own_address
+        .and_then(|own| full.egress_for(PolicyTarget::Workload(asked.workload.as_ref(), own)))
+        .cloned();
     let is_restricted = asked.external_hosts || egress.as_ref().is_some_and(|egress| egress.registry_only);
     let index = (asked.rules_form >= direct::FORM).then(|| DirectPolicyIndex::new(full));
     let mut absent_addresses = HashSet::new();
     for address in from_absent_addresses.into_iter().flatten().chain(&asked.addresses) {
         match full.vips.get(address).and_then(|name| full.services.get(name)) {
             Some(service) => drop(services.insert(service.name.clone(), service.clone())),
-            // The address may be an instance's, whose services say how to reach it. Older sidecars only learn that it
-            // is not a service's address.
+            // The address may be an instance's, whose services say how to reach it.
             None => {
                 absent_addresses.insert(*address);
                 let there = with_instance_at(*address, full, namespace, is_restricted, index.as_ref());
@@ -67,14 +67,12 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             }
         }
     }
-    let too_old = authorization::is_sidecar_too_old(full, asked);
     for own_address in asked.own_addresses() {
         for service in full.services_at(own_address) {
             let is_own = service.has_instance_at(own_address, namespace);
             if is_own || services.contains_key(&service.name) {
                 let service = services.get(&service.name).unwrap_or(service);
-                let visible =
-                    if is_own && !too_old { service.clone() } else { without_endpoints_at(own_address, service) };
+                let visible = if is_own { service.clone() } else { without_endpoints_at(own_address, service) };
                 services.insert(service.name.clone(), visible);
             }
         }
@@ -103,9 +101,9 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         vips,
         unimported,
         agreement: full.agreement.clone(),
-        authorizations: if too_old { OrdMap::new() } else { authorization::for_sidecar(full, asked) },
-        authentications: if too_old { OrdMap::new() } else { authentication::for_sidecar(full, asked) },
-        plugins: if too_old { OrdMap::new() } else { plugins::for_sidecar(full, asked) },
+        authorizations: authorization::for_sidecar(full, asked),
+        authentications: authentication::for_sidecar(full, asked),
+        plugins: plugins::for_sidecar(full, asked),
         guarded,
         forwarders: full.forwarders.clone(),
         outside: external_hosts(full, asked),
@@ -144,7 +142,7 @@ fn with_instance_at<'a>(
     full.services_at(address).filter(is_needed).chain(full.elsewhere_at(address))
 }
 
-/// Gives the services the rules that apply to a sidecar's workload, and that the sidecar can follow.
+/// Gives the services the rules that apply to a sidecar's workload.
 fn adapt(services: &mut OrdMap<ServiceName, Arc<Service>>, full: &View, asked: &Asked) {
     let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
     let consumed: Vec<_> = services.values().filter_map(|service| service.for_clients_in(namespace)).collect();
@@ -155,22 +153,12 @@ fn adapt(services: &mut OrdMap<ServiceName, Arc<Service>>, full: &View, asked: &
     };
     let selected: Vec<_> = services.values().filter_map(own_routes).collect();
     services.extend(selected.into_iter().map(|service| (service.name.clone(), service)));
-    if asked.rules_form < residency::FORM {
-        let confined: Vec<_> = services.values().filter_map(|service| residency::for_older_sidecar(service)).collect();
-        services.extend(confined.into_iter().map(|service| (service.name.clone(), Arc::new(service))));
-    }
-    let too_new = |service: &&Arc<Service>| service.routes.form() > asked.rules_form;
-    let unrouted: Vec<_> = services.values().filter(too_new).map(|service| without_routes(service)).collect();
-    services.extend(unrouted.into_iter().map(|service| (service.name.clone(), service)));
     let distinct: Vec<_> = services.values().filter_map(|service| distinct(full, service)).collect();
     services.extend(distinct.into_iter().map(|service| (service.name.clone(), service)));
 }
 
-/// Returns the external hosts that a sidecar's workload may call. Older sidecars use them only to restrict it.
+/// Returns the external hosts that a sidecar's workload may call.
 fn external_hosts(full: &View, asked: &Asked) -> ExternalHosts {
-    if !asked.external_hosts && asked.rules_form < external::FORM {
-        return ExternalHosts::default();
-    }
     let own = asked.workload.as_ref().and_then(|workload| full.outside_by_namespace.get(&workload.namespace));
     own.unwrap_or(&full.outside).of_caller(asked.workload.as_ref(), asked.own_address)
 }
@@ -180,12 +168,6 @@ fn without_endpoints_at(address: IpAddr, service: &Service) -> Arc<Service> {
     let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.address != address).cloned().collect();
     let subsets = service.known_subsets();
     Arc::new(Service { endpoints, ..service.clone() }.with_subsets(&subsets))
-}
-
-/// Returns the service without routes, for a sidecar that does not understand them. Requests then go to the service
-/// itself; a subset of the routes would have another meaning.
-fn without_routes(service: &Service) -> Arc<Service> {
-    Arc::new(Service { routes: ServiceRoutes::default(), ..service.clone() })
 }
 
 /// Returns the service without the remote instances whose addresses the local cluster also uses. `None` if there are no

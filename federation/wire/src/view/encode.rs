@@ -43,8 +43,8 @@ fn gateway_endpoint(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gatewa
         fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
         lacks_health_stream: !gateway.has_health_stream,
-        supports_affinity: gateway.supports_affinity,
-        can_select_sidecar: gateway.can_select_sidecar,
+        supports_affinity: true,
+        can_select_sidecar: true,
     }
 }
 

@@ -20,9 +20,6 @@ use crate::control;
 use crate::error::WireError;
 use crate::field;
 
-/// The first version of the rule format in which sidecars follow rules for external hosts.
-pub const FORM: u32 = 6;
-
 const HOSTS: &str = "external_hosts.hosts";
 const PORTS: &str = "external_hosts.ports";
 const ADDRESSES: &str = "external_hosts.addresses";
@@ -77,7 +74,6 @@ fn entry_of(layer: usize, entry: &ExternalHost) -> control::ExternalHost {
         address: address.clone(),
         ports: ports.iter().map(|(called, own)| (u32::from(*called), u32::from(*own))).collect(),
     };
-    let addresses = endpoints.iter().map(|one| one.address.clone());
     let subsets = subsets.iter().map(|(name, subset)| control::ExternalSubset {
         name: name.to_string(),
         ports: subset.ports.iter().map(port).collect(),
@@ -87,7 +83,6 @@ fn entry_of(layer: usize, entry: &ExternalHost) -> control::ExternalHost {
         layer: u32::try_from(layer).unwrap_or(u32::MAX),
         hosts: hosts.iter().map(ToString::to_string).collect(),
         ports: ports.iter().map(port).collect(),
-        addresses: addresses.filter(|address| address.parse::<IpAddr>().is_ok()).collect(),
         endpoints: endpoints.iter().map(endpoint).collect(),
         virtual_addresses: virtual_addresses.iter().map(ToString::to_string).collect(),
         keeps_address: *keeps_address,
@@ -124,13 +119,9 @@ pub(super) fn decode_egress(message: &control::ExternalHosts) -> Result<Option<A
 
 fn entry(record: &control::ExternalHost) -> Result<ExternalHost, WireError> {
     field::count(HOSTS, record.hosts.len(), HOSTS_MAX)?;
-    field::count(ADDRESSES, record.addresses.len().max(record.virtual_addresses.len()), ADDRESSES_MAX)?;
+    field::count(ADDRESSES, record.virtual_addresses.len(), ADDRESSES_MAX)?;
     field::count("external_hosts.subsets", record.subsets.len(), SUBSETS_MAX)?;
-    let mut servers = servers(&record.ports, &record.endpoints)?;
-    // Older gateways send only addresses.
-    for address in record.addresses.iter().filter(|_| record.endpoints.is_empty()) {
-        servers.endpoints.push(field::address(ADDRESSES, address)?.to_string().into());
-    }
+    let servers = servers(&record.ports, &record.endpoints)?;
     let subset = |one: &control::ExternalSubset| {
         Ok((field::name("external_hosts.subsets", &one.name)?, Arc::new(self::servers(&one.ports, &one.endpoints)?)))
     };

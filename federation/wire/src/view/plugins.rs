@@ -18,9 +18,6 @@ use crate::control;
 use crate::error::WireError;
 use crate::field;
 
-/// The first version of the rule format with plug-ins.
-pub const FORM: u32 = 5;
-
 /// Plug-ins by name.
 pub(super) type PluginsByName = OrdMap<NamespacedName, WasmPlugin>;
 
@@ -31,16 +28,8 @@ fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a A
     plugins
 }
 
-/// Whether any of the workload's plug-ins fails closed.
-pub(super) fn any_fails_closed(full: &View, asked: &Asked) -> bool {
-    about(full, asked).iter().any(|(_, plugin)| !plugin.fails_open)
-}
-
 /// The plug-ins that a sidecar runs. Those past the limit are left out, which the gateway reports.
 pub(super) fn for_sidecar(full_view: &View, subscription: &Asked) -> PluginsByName {
-    if subscription.rules_form < FORM {
-        return PluginsByName::new();
-    }
     let object =
         |plugin: &Arc<Plugin>| WasmPlugin { selects: vec![Selector::All], plugin: plugin.clone(), pull_secret: None };
     about(full_view, subscription)

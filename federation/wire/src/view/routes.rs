@@ -14,7 +14,7 @@ use isthmus_model::rules::http::{
     RouteBackend, RouteRule, ServiceRoute, ServiceRoutes, VIRTUAL_RULES_MAX,
 };
 use isthmus_model::rules::telemetry::is_operation_name;
-use isthmus_model::rules::text::{TextMatch, escape};
+use isthmus_model::rules::text::TextMatch;
 
 use super::authorization::{authorizer, authorizer_of, network};
 use super::processors::{processor, processor_of};
@@ -110,8 +110,7 @@ fn match_of(condition: &Match) -> control::HttpMatch {
         path: Some(match &condition.path {
             PathMatch::Exact(path) => http_match::Path::Exact(path.clone()),
             PathMatch::Prefix(path) => http_match::Path::Prefix(path.clone()),
-            PathMatch::Start(path) => http_match::Path::Start(path.clone()),
-            PathMatch::StartInAnyCase(path) => http_match::Path::Regex(format!("(?i:{}).*", escape(path))),
+            PathMatch::Start(path) | PathMatch::StartInAnyCase(path) => http_match::Path::Start(path.clone()),
             PathMatch::Regex(regex) => http_match::Path::Regex(regex.to_string()),
         }),
         start_in_any_case: if let PathMatch::StartInAnyCase(path) = &condition.path {

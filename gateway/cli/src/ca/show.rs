@@ -75,7 +75,7 @@ pub(super) fn progress(rotation: &Rotation) -> String {
             table.row([
                 cluster.name.to_string(),
                 gateway.name.to_string(),
-                describe_reachability(gateway.reach.unwrap_or(cluster.reach)),
+                describe_reachability(gateway.reach),
                 match (gateway.done, cluster.unsigned) {
                     (true, _) => "done",
                     (false, true) => "unsigned",

@@ -142,8 +142,8 @@ fn remaining_calls_table(report: &TrafficReport, plan: &EvacuationPlan) -> Optio
         let cause = match source {
             _ if !**can_move => "no other cluster has the service",
             None => "a client without a sidecar calls the instance directly",
-            Some(_) if cluster.as_deref() == Some(plan.cluster.as_str()) => "a local name, or a sidecar of 0.2.0",
-            Some(_) => "a sidecar of 0.2.0, or the name of this cluster or of an instance",
+            Some(_) if cluster.as_deref() == Some(plan.cluster.as_str()) => "a local name",
+            Some(_) => "the name of this cluster or of an instance",
         };
         let [source, cluster] = [source, cluster].map(|name| (*name).clone().unwrap_or_default());
         table.row([source, cluster, (*service).clone(), sum.rate(), cause.to_owned()]);

@@ -37,7 +37,7 @@ pub(crate) fn table(clusters: &Clusters) -> String {
                 raft_role_name(gateway).to_owned(),
                 gateway.heard_ago_ms.map(|ago| format!("{} ago", time::span(ago))).unwrap_or_default(),
                 cluster.exports.to_string(),
-                cluster.role.map(|role| role.to_string()).unwrap_or_default(),
+                cluster.role.to_string(),
                 gateway.round_trip_us.map(time::round_trip).unwrap_or_default(),
                 gateway.path.clone().unwrap_or_default(),
             ]);
@@ -70,10 +70,9 @@ fn name(cluster: &Cluster) -> String {
 }
 
 fn format_addresses(gateway: &Gateway) -> String {
-    match gateway.advertised.as_deref() {
-        None => gateway.east_west.to_string(),
-        Some([]) => "none".to_owned(),
-        Some(all) => all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+    match gateway.advertised.as_slice() {
+        [] => "none".to_owned(),
+        all => all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
     }
 }
 

@@ -32,9 +32,6 @@ const CONCURRENT_CALLERS_MAX: usize = 8;
 /// The maximum number of other clusters from which a workload's call is tested.
 const OTHER_CLUSTERS_MAX: usize = 3;
 
-/// The reason why the routes and policies of an ingress were not tried.
-const EARLIER_INGRESS: &str = "a gateway before version 0.5.0 cannot try the routes and policies of an ingress";
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The cluster that is assumed to be lost; by default, each in turn
@@ -148,10 +145,6 @@ async fn test_workload_calls(
     }
     for call in planned.into_values() {
         let Some(explanation) = explain_call(asker, &call, &mut report).await? else { continue };
-        if call.external_request().is_some() && explanation.works && ingress_step(&explanation).is_none() {
-            report.not_tried.insert(format!("{}: {EARLIER_INGRESS}", describe_call(&call)));
-            continue;
-        }
         match explanation.steps.iter().find(|step| step.state == StepState::Untried && explanation.remedy.is_none()) {
             Some(step) => drop(report.not_tried.insert(format!("{}: {}", describe_call(&call), step.text))),
             None => report.trials.push(Trial { call, explanation }),
@@ -189,13 +182,11 @@ async fn calls_at_other_ingresses(
 
     // A request that its own ingress refuses as a dry run had a token or a header, and proves nothing about another one.
     let Some(today) = explain_call(asker, example, report).await? else { return Ok(Vec::new()) };
-    let obstacle = match ingress_step(&today) {
-        Some(step) if step.state == StepState::Good => None,
-        Some(step) => Some(format!("its dry run fails without any loss: {}", step.text)),
-        None => Some(EARLIER_INGRESS.to_owned()),
-    };
-    if let Some(obstacle) = obstacle {
-        report.not_tried.insert(format!("{} at another ingress: {obstacle}", describe_call(example)));
+    if let Some(step) = ingress_step(&today).filter(|step| step.state != StepState::Good) {
+        let call = describe_call(example);
+        report
+            .not_tried
+            .insert(format!("{call} at another ingress: its dry run fails without any loss: {}", step.text));
         return Ok(routed.iter().map(behind_ingress).collect());
     }
 

@@ -4,6 +4,8 @@
 //! The gateways are not trusted here: their answers can remove an entry, but only a signature of this root or a
 //! person's `csr adopt` adds one. The record is saved before certificates leave the process, so a key that is in use
 //! anywhere is never newer than the record.
+//!
+//! Only commands run a root's signer; a gateway never does.
 
 #[cfg(test)]
 mod tests;
@@ -49,7 +51,7 @@ pub(super) enum HoldReason {
     Lapsed(String),
     #[error("its request is malformed ({0})")]
     Malformed(String),
-    #[error("its request is not signed by its present key: it was made before version 0.5.0")]
+    #[error("its request is not signed by its present key")]
     NotEndorsed,
     #[error("its request is not signed by its newest key on the record: find out who has that key before you sign")]
     WrongKey,

@@ -267,7 +267,7 @@ mod tests {
 
             let mut other = own.clone();
             other.remove(REVISION_LABEL);
-            assert_eq!(schema_version(&other), schema_version(&own), "as version 0.4.0 installed it");
+            assert_eq!(schema_version(&other), schema_version(&own), "without the label");
             other.insert(REVISION_LABEL.to_owned(), "1".to_owned());
             assert!(schema_version(&other) > schema_version(&own), "a later revision is kept");
         }

@@ -13,8 +13,8 @@ use regex_lite::Regex;
 pub const ZONE: &str = "clusterset.local";
 const BEGIN: &str = "# BEGIN isthmus: services of other clusters. `isthmus uninstall` removes this block.\n";
 const END: &str = "# END isthmus\n";
-/// The words of [`server_block`] in any layout, with what is left of the markers. The block of version 0.2.0 has no
-/// cache and does not match, because anybody could have written it. The chart's admission policy has the same pattern.
+/// The words of [`server_block`] in any layout, with what is left of the markers. A block without a
+/// cache does not match, because anybody could have written it. The chart's admission policy has the same pattern.
 const REWRITTEN_BLOCK: &str = r"(?m)^(# BEGIN isthmus.*\n)?[ \t]*clusterset[.]local(:[0-9]+)?\s+[{]\s+errors\s+(bind\s.+\s+)?forward\s+[.]\s+[0-9a-f.:]+\s+cache\s+5\s+[{]\s+serve_stale\s+50m\s+(denial\s+9984\s+5\s+0\s+)?[}]\s+[}]\s*(# END isthmus.*\n?)?";
 
 /// The reason the file cannot be changed.

@@ -11,7 +11,6 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 use isthmus_api::ca::{Keeper, Keepers, NextRoot};
-use isthmus_federation::protocol::P384_ROOTS;
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, RootCertificate};
 use isthmus_model::registry::Federation;
 use isthmus_model::registry::node::{NodeId, NodeRecord};
@@ -33,7 +32,7 @@ impl GatewaySnapshot {
 
     /// Returns the gateways to which a root's key must be sealed.
     fn keeper_gateways(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
-        let keepers = self.registry.keepers(&self.status.voters.iter().copied().collect());
+        let keepers = self.registry.keepers();
         self.registry.members().filter(move |(id, _)| keepers.contains(id))
     }
 
@@ -85,9 +84,6 @@ fn check_root_certificate(snapshot: &GatewaySnapshot, certificate: &[u8]) -> Res
     let domain = &snapshot.federation()?.domain;
     let checked = RootCertificate::new(certificate.to_vec(), domain, SystemTime::now());
     let root = checked.map_err(conflict)?;
-    if root.is_p384() && !snapshot.all_gateways_support(P384_ROOTS) {
-        return Err(conflict("a root on P-384 needs version 0.5.0 on every gateway: upgrade them, or use P-256"));
-    }
     Ok(root.key())
 }
 

@@ -151,7 +151,7 @@ async fn operator_supplied_root_is_validated_before_rotation_starts() {
 }
 
 #[tokio::test]
-async fn rotation_to_a_p384_root_waits_until_all_gateways_are_upgraded() {
+async fn rotation_to_a_p384_root_begins() {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("made");
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -159,8 +159,7 @@ async fn rotation_to_a_p384_root_waits_until_all_gateways_are_upgraded() {
     let certificate = params.self_signed(&key).expect("signed").der().to_vec().into();
 
     let world = World::sample();
-    let refused = start(&world.state, Some(api::NextRoot::Offline { certificate })).await.expect_err("refused");
-    assert!(refused.message.contains("needs version 0.5.0 on every gateway"), "{}", refused.message);
+    assert!(start(&world.state, Some(api::NextRoot::Offline { certificate })).await.expect("begun").changed);
 }
 
 #[tokio::test]

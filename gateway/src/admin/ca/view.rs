@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::{Member, TokenState, ca as api};
-use isthmus_federation::protocol::TERMS;
 use isthmus_identity::certificate_summary;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
@@ -66,14 +65,12 @@ impl GatewaySnapshot {
             by_cluster.entry(&node.cluster).or_default().push((*id, node));
         }
         let offline = rotation.phase == RotationPhase::Reissue && root.custody == Custody::Offline;
-        let can_skip = self.all_gateways_support(TERMS);
         let clusters = by_cluster.into_iter().map(|(name, nodes)| api::ClusterProgress {
             name: name.clone(),
             reach: reach(nodes.iter().map(|(id, _)| self.reach_of(*id))),
             done: nodes.iter().all(|(id, _)| !waits_for.contains(id)),
             unsigned: offline && nodes.iter().all(|(id, node)| !waits_for.contains(id) || node.pending.is_some()),
-            skippable: can_skip
-                && !self.registry.role_of(name).may_vote()
+            skippable: !self.registry.role_of(name).may_vote()
                 && nodes.iter().all(|(id, _)| !waits_for.contains(id) || self.reach_of(*id) == Reach::Down),
             skipped: nodes.iter().any(|(id, _)| rotation.skipped.contains(id) && !waits_for.contains(id)),
             gateways: nodes.iter().map(|(id, node)| progress(*id, node, self.reach_of(*id), &waits_for)).collect(),
@@ -102,7 +99,7 @@ fn progress(id: NodeId, node: &NodeRecord, reach: Reach, waits_for: &BTreeSet<No
     api::GatewayProgress {
         node: id,
         name: node.gateway.clone(),
-        reach: Some(reach),
+        reach,
         done: !waits_for.contains(&id),
         certified_by: node.latest().map(|issued| issued.certificates.root),
     }

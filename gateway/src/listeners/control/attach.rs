@@ -13,14 +13,13 @@ use hello::authenticate_client;
 use isthmus_config::Users;
 use isthmus_federation::caller::{self, CallerState};
 use isthmus_identity::{LiveAuthority, random_digest};
-use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::{Epoch, Registry};
 use isthmus_model::rules::FORM;
 use isthmus_model::rules::telemetry::TelemetrySettings;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{Coverage, DirectPolicyIndex, PolicyTarget, Site, View};
+use isthmus_model::view::{Coverage, DirectPolicyIndex, Site, View};
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::net::unix;
 use isthmus_proxy::observe::unknown_keys::UnknownKeys;
@@ -31,7 +30,7 @@ use isthmus_wire::control::{
 };
 use isthmus_wire::observe::{Instruction, Report};
 use isthmus_wire::quota::{self, LIMITS_PER_SIDECAR_MAX};
-use isthmus_wire::view::{Asked, difference, is_sidecar_too_old};
+use isthmus_wire::view::{Asked, difference};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -116,10 +115,6 @@ struct SidecarSession {
     identity: SpiffeId,
     credential: SidecarCredential,
     asked: Asked,
-    /// Whether the log has a warning that the sidecar is too old for its workload's policies.
-    warned_of_policies: bool,
-    /// Whether the log has a warning that the sidecar is too old for some routes.
-    warned_of_routes: bool,
     registration: Registration,
     plane: PlaneId,
     /// The view that the sidecar was last sent.
@@ -256,21 +251,11 @@ impl SidecarSession {
             // This gateway has caught up. Resend the roots, even if unchanged, because the sidecar ignored them.
             self.sent.roots = Arc::from([]);
         }
-        if is_sidecar_too_old(current, &self.asked) && !std::mem::replace(&mut self.warned_of_policies, true) {
-            let identity = &self.identity;
-            tracing::warn!(
-                %identity,
-                "authorization policies are about this workload, whose sidecar is of an earlier version and would let in \
-                 whom they do not: it is left without requests of peers; upgrade isthmus-proxy there. If it is permissive, \
-                 clients in the clear come in as before, and nothing is judged: make it strict until then"
-            );
-        }
         let (next, update) = difference(&self.sent, current, &self.asked);
         if next.roots != self.sent.roots {
             self.roots_sent_in = Some(next.generation);
         }
         self.sent = next;
-        self.warn_of_missing_routes(current);
         if self.asked.rules_form < isthmus_wire::view::DIRECT_POLICIES_FORM {
             let index = DirectPolicyIndex::new(current);
             let guarded = self.sent.services.values().filter(|service| index.restricts(service));
@@ -285,27 +270,6 @@ impl SidecarSession {
             }
             None => Ok(()),
         }
-    }
-
-    /// Warns once that the sidecar is too old for a service's routes, or for the rules of its calls to external hosts.
-    fn warn_of_missing_routes(&mut self, current: &View) {
-        if self.asked.rules_form >= isthmus_wire::view::EXTERNAL_FORM || self.warned_of_routes {
-            return;
-        }
-        let own = self.asked.own_address.map(|own| PolicyTarget::Workload(self.asked.workload.as_ref(), own));
-        let is_restricted = own.and_then(|own| current.egress_for(own)).is_some_and(|egress| egress.registry_only);
-        let hosts = self.asked.workload.as_ref().and_then(|own| current.outside_by_namespace.get(&own.namespace));
-        let mut ports = hosts.unwrap_or(&current.outside).entries().flat_map(|(_, entry)| &entry.ports);
-        if is_restricted || (!self.asked.external_hosts && ports.any(|port| port.tls.is_some())) {
-            self.warned_of_routes = true;
-            let identity = &self.identity;
-            return tracing::warn!(%identity, "this sidecar is too old for Sidecar objects and for TLS to external hosts, and does not follow them; upgrade isthmus-proxy there");
-        }
-        let form = |name: &ServiceName| current.services.get(name).map_or(0, |service| service.routes.form());
-        let Some(service) = self.sent.services.keys().find(|name| form(name) > self.asked.rules_form) else { return };
-        self.warned_of_routes = true;
-        let identity = &self.identity;
-        tracing::warn!(%identity, %service, "this sidecar is too old for the HTTPRoutes of the service, and does not follow them; upgrade isthmus-proxy there");
     }
 }
 
@@ -402,8 +366,6 @@ async fn serve(
         identity,
         credential,
         asked,
-        warned_of_policies: false,
-        warned_of_routes: false,
         certificates: 0,
         window_began: tokio::time::Instant::now(),
     };

@@ -118,7 +118,6 @@ fn unplanned_failover(
         return None;
     }
     let parts = std::iter::once(service).chain(service.subsets.values().map(AsRef::as_ref));
-    // Sidecars before version 0.5.0 do not report their calls to a standby, so these count as unplanned.
     let planned = |part, port| cluster_shares(&decide_standby(part, port, |_| None).restrict(part), port, own);
     let shares: BTreeMap<_, _> =
         parts.flat_map(|part| part.ports.iter().flat_map(move |port| planned(part, port.port))).collect();

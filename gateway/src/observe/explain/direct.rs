@@ -57,7 +57,6 @@ pub(crate) fn simulate_direct_call(
         cause: Cause::Instance.into(),
         backend: format!("{}:{port}", asked.to),
         cluster: view.site.cluster.to_string(),
-        knows_failover: true,
         ..DryRunResult::default()
     };
     let is_lost = asked.without.as_ref() == Some(&view.site.cluster);

@@ -213,7 +213,6 @@ impl World {
             ingress: None,
             pod_networks: Arc::default(),
             has_flat_network: false,
-            has_portable_affinity: true,
             has_brownout_failover: true,
             has_overload_protection: true,
             health_path: None,

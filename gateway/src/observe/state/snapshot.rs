@@ -104,8 +104,6 @@ pub(crate) struct GatewaySnapshot {
     /// This gateway's recent lack of local ports, and the addresses of the sidecars that report one.
     exhausted_ports: Option<PortsExhausted>,
     sidecars_without_ports: Vec<IpAddr>,
-    /// The workloads whose sidecars are too old to support evacuations.
-    without_evacuation_support: BTreeSet<WorkloadName>,
     /// The workloads whose sidecars are too old to apply the policies of a service that they call, by service.
     without_direct_policies: BTreeMap<ServiceName, BTreeSet<WorkloadName>>,
     replicas: ReplicasReader,
@@ -142,7 +140,6 @@ impl AdminState {
             lost_redirection: self.attached.with_lost_redirection(),
             exhausted_ports: PortsExhausted::recent(),
             sidecars_without_ports: self.attached.with_exhausted_ports(),
-            without_evacuation_support: self.attached.with_version("0.2.0"),
             without_direct_policies: self.attached.without_direct_policies(),
             replicas: self.replicas.clone(),
         }
@@ -287,8 +284,7 @@ impl GatewaySnapshot {
             problem("istiod".to_owned(), "error", &why)
         });
         let others = others.chain(self.forbidden_exports()).chain(self.steering_problems()).chain(istiod);
-        let others =
-            others.chain(self.instance_problems()).chain(self.declaration_problems()).chain(self.withheld_exports());
+        let others = others.chain(self.instance_problems()).chain(self.declaration_problems());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let unchecked = unchecked_instances(&self.catalog);
         let others = others.chain(unchecked.map(|(name, why)| problem(format!("service {name}"), "error", &why)));

@@ -33,7 +33,7 @@ const TEST_PING_LIMITS: (usize, Duration) = (7, Duration::from_secs(1));
 /// the test data.
 ///
 /// # Errors
-/// If the gateway cannot be reached, is busy with other tests, or speaks protocol 4.
+/// If the gateway cannot be reached, or is busy with other tests.
 pub(crate) async fn test_link(dialer: &Dialer, peer: &PeerAddress) -> Result<LinkTest, Status> {
     let channel = dialer.dedicated_channel(peer);
     ping(channel.clone()).await?;

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use isthmus_federation::raft::status::Role;
 use isthmus_federation::timers::QUIET_HEARTBEAT;
 use isthmus_federation::{Handle, caller};
+use isthmus_model::LAST_RELEASE;
 use isthmus_model::health::{ProtocolReport, ReachabilityReport};
 use isthmus_model::name::spiffe::Principal;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::Epoch;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::{self, summary};
 use isthmus_wire::links::{self, WatchingGateway};
 use isthmus_wire::peer::{Filler, HealthRequest, HealthUpdate, RegistryEpoch, health_server};
@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 
 use super::report::{OwnReport, with_common_fields};
 use crate::peering::paths::PathTable;
-use crate::peering::timers::{FAST_HEARTBEAT, LEGACY_QUIET_HEARTBEAT, QUIET_HEARTBEAT_MIN};
+use crate::peering::timers::{FAST_HEARTBEAT, QUIET_HEARTBEAT_MIN};
 use crate::sidecars::SidecarSources;
 use crate::sidecars::quotas::Quotas;
 
@@ -59,16 +59,12 @@ struct WatcherState {
     protocols: OrdMap<NodeId, ProtocolReport>,
 }
 
-/// Returns the next whole second of the wall clock. Quiet streams of version 0.3.0 all poll rate limit usage at that
-/// instant, so they share one wake-up.
-fn next_second() -> Instant {
-    let millis = UnixMillis::from(SystemTime::now()).0;
-    Instant::now() + Duration::from_millis(1_000 - millis % 1_000)
-}
-
 impl HealthService {
     fn admit(&self, request: &Request<HealthRequest>) -> Result<(ClusterName, Label), Status> {
         let caller = caller::calling_gateway(request)?;
+        if request.get_ref().interest.is_none() {
+            return Err(Status::unimplemented(format!("this gateway is too old: upgrade it to {LAST_RELEASE} first")));
+        }
         if let Some(replica) = &self.replica {
             replica.check_founding(request.get_ref().founded_at, &caller)?;
         }
@@ -90,9 +86,8 @@ impl HealthService {
         Some(RegistryEpoch { restored_at: restored_at.0, revision })
     }
 
-    /// Returns the next update, if the state has changed or a heartbeat `is_due`. Changes to sidecar addresses,
-    /// round-trip times and the full lists for version 0.3.0 trigger no update, so that they are batched into one
-    /// message.
+    /// Returns the next update, if the state has changed or a heartbeat `is_due`. Changes to sidecar addresses and
+    /// round-trip times trigger no update, so that they are batched into one message.
     fn next_update(
         &mut self,
         sent: &mut WatcherState,
@@ -101,27 +96,22 @@ impl HealthService {
         is_due: bool,
     ) -> Option<HealthUpdate> {
         let report = self.report.borrow_and_update().clone();
-        let is_outdated = request.interest.is_none();
         let watcher = WatchingGateway {
             node: request.node,
             is_sibling,
             is_client: request.interest.is_some_and(|its| its.is_hub),
         };
         let before = sent.links.as_ref().map(|(links, watcher)| (&**links, *watcher));
-        let changed = if is_outdated { None } else { links::encode_changes(before, &links, watcher) };
+        let changed = links::encode_changes(before, &links, watcher);
         let is_relinked =
             changed.is_some() && before.is_none_or(|(known, _)| !links::eq_ignoring_round_trips(known, &links));
         let is_tuned = sent.request != Some(request);
-        let limits = if is_outdated || !request.is_quiet { self.quotas.local_usage(is_tuned) } else { Vec::new() };
+        let limits = if request.is_quiet { Vec::new() } else { self.quotas.local_usage(is_tuned) };
         let is_news =
             is_tuned || is_relinked || !Arc::ptr_eq(&report, &sent.report) || limits.is_empty() == sent.has_usage;
         if !is_news && !is_due {
             return None;
         }
-        let lists = || {
-            (is_outdated && before.is_none_or(|(known, _)| *known != *links))
-                .then(|| links::encode_lists(&links, watcher))
-        };
         let sources = is_sibling.then(|| self.sources.all());
         let is_new = |sources: &&Arc<_>| sent.sources.as_ref().is_none_or(|known| !Arc::ptr_eq(known, sources));
         let protocols = self.protocol_reports().unwrap_or_default();
@@ -130,10 +120,9 @@ impl HealthService {
             registry: sent.request.is_none().then(|| self.registry_epoch()).flatten(),
             stale: report.stale,
             limits: quota::encode(&limits),
-            links: changed.or_else(lists),
+            links: changed,
             sidecar_sources: sources.as_ref().filter(is_new).map(|sources| links::encode_sources(sources)),
-            summary: summary::diff_field(sent.report.summary.as_ref(), report.summary.as_ref())
-                .filter(|_| !is_outdated),
+            summary: summary::diff_field(sent.report.summary.as_ref(), report.summary.as_ref()),
             ..with_common_fields(
                 health::delta_update(&sent.report.offered, &report.offered).unwrap_or_else(health::heartbeat),
                 &report,
@@ -155,8 +144,8 @@ impl HealthService {
         if self.paths.report().has_forgetful_nat {
             return QUIET_HEARTBEAT_MIN;
         }
-        let requested = request.interest.map(|interest| Duration::from_millis(interest.quiet_heartbeat_ms.into()));
-        requested.unwrap_or(LEGACY_QUIET_HEARTBEAT).clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT)
+        let requested = Duration::from_millis(request.interest.unwrap_or_default().quiet_heartbeat_ms.into());
+        requested.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT)
     }
 
     async fn send_updates(
@@ -179,13 +168,12 @@ impl HealthService {
                     return;
                 }
             }
-            let polls = request.is_quiet && request.interest.is_none();
             tokio::select! {
                 () = self.shutdown.cancelled() => return,
                 () = updates.closed() => return,
-                () = sleep_until(if polls { due_at.min(next_second()) } else { due_at }) => {}
+                () = sleep_until(due_at) => {}
                 changed = self.report.changed() => if changed.is_err() { return },
-                Ok(()) = links.changed(), if request.interest.is_some() => {}
+                Ok(()) = links.changed() => {}
                 Ok(()) = terms.changed() => {}
             }
         }
@@ -221,6 +209,7 @@ impl health_server::Health for HealthService {
 mod tests {
     use isthmus_identity::LiveIdentity;
     use isthmus_model::health::ReplicaFreshness;
+    use isthmus_model::value::time::UnixMillis;
     use isthmus_model::view::{Coverage, Site, View};
     use isthmus_wire::peer::Interest;
 
@@ -234,10 +223,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn quorum_loss_is_reported_immediately_even_with_slow_heartbeats() {
-        let patient = Some(Interest { quiet_heartbeat_ms: u32::MAX, ..Interest::default() });
-        for (is_quiet, interest, heartbeat) in
-            [(false, None, FAST_HEARTBEAT), (true, None, LEGACY_QUIET_HEARTBEAT), (true, patient, QUIET_HEARTBEAT)]
-        {
+        let interest = Some(Interest { quiet_heartbeat_ms: u32::MAX, ..Interest::default() });
+        for (is_quiet, heartbeat) in [(false, FAST_HEARTBEAT), (true, QUIET_HEARTBEAT)] {
             let began = Instant::now();
             assert_quorum_loss_is_reported(HealthRequest { node: 2, is_quiet, founded_at: None, interest }).await;
             assert!((heartbeat..=heartbeat + heartbeat / 10).contains(&began.elapsed()), "{:?}", began.elapsed());

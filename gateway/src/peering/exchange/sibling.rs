@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::discovery::catch_up::CatchUp;
 use crate::discovery::token_keys::TokenKeys;
@@ -155,11 +155,7 @@ pub(crate) async fn copy_token_keys(mut catch_up: CatchUp, keys: TokenKeys) {
 }
 
 async fn request_keys(mut client: SiblingClient<Channel>, keys: &TokenKeys) -> anyhow::Result<()> {
-    let copy = match timeout(KEYS_WITHIN, client.get_token_keys(Filler::default())).await? {
-        // Version 0.4.0 shares no keys.
-        Err(status) if status.code() == Code::Unimplemented => return Ok(()),
-        answer => answer?.into_inner(),
-    };
+    let copy = timeout(KEYS_WITHIN, client.get_token_keys(Filler::default())).await??.into_inner();
     if keys.adopt_newer(serde_json::from_slice(&copy.json)?) {
         sleep(KEYS_APPLIED_AFTER).await;
     }

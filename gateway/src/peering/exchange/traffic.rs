@@ -294,9 +294,7 @@ impl OtherGateways {
         };
         let registry = self.handle.registry().borrow().clone();
         let peers = self.peers.borrow().clone();
-        let has_calls = |id| {
-            peers.get(&id).is_some_and(|peer| peer.is_outdated() || peer.activity.is_some_and(|its| its.has_calls))
-        };
+        let has_calls = |id| peers.get(&id).is_some_and(|peer| peer.activity.is_some_and(|its| its.has_calls));
         let is_skipped =
             |id| matches!(lookback, Lookback::Last(_)) && peers.get(&id).is_some_and(|peer| peer.reach == Reach::Down);
         let is_asked = |id, cluster: &_| {

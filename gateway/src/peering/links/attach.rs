@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::machine::{AttachmentTerms, LinkEvent, RelayKey};
 use super::task::EventSender;
@@ -114,11 +114,7 @@ impl Attacher {
             };
 
             if let Err(status) = ended {
-                let error = match status.code() {
-                    Code::Unimplemented => "the gateway's version is too old to relay".to_owned(),
-                    _ => root_cause(&status),
-                };
-                events.send(LinkEvent::Attachment(key.clone(), Some(error))).await;
+                events.send(LinkEvent::Attachment(key.clone(), Some(root_cause(&status)))).await;
             }
             backoff.wait_after_failure().await;
         }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::link::PeerLink;
-use isthmus_federation::protocol::PeerProtocols;
+use isthmus_federation::protocol::{EARLIEST, PeerProtocols};
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
+use isthmus_model::LAST_RELEASE;
 use isthmus_model::health::{PeerHealth, WatchTerms};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
@@ -236,11 +237,7 @@ impl StreamTask {
         let limits = if is_trusted { &update.limits[..] } else { &[] };
         self.context.quotas.record_peer_usage(self.key.peer, quota::decode(limits, LIMITS_PER_GATEWAY_MAX)?);
         if let Some(message) = &update.links {
-            let registry = self.context.registry.borrow().clone();
-            let links = match health.is_outdated() {
-                true => links::decode_lists(message, registry.members().map(|(id, _)| *id))?,
-                false => links::apply_delta(&health.links.unwrap_or_default(), message)?,
-            };
+            let links = links::apply_delta(&health.links.unwrap_or_default(), message)?;
             health.links = Some(Arc::new(if is_trusted { links } else { links.only_undialable() }));
         }
         if let Some(sources) = update.sidecar_sources.as_ref().filter(|_| self.is_sibling()) {
@@ -252,6 +249,11 @@ impl StreamTask {
 
         if is_first {
             self.context.protocols.record(self.key.peer, update.protocol);
+            // Its reports still count: calls must not fail over only because of a version.
+            if update.protocol < EARLIEST {
+                let cluster = &self.key.address.cluster;
+                tracing::warn!(%cluster, "a gateway is too old to share the registry: upgrade it to {LAST_RELEASE} first");
+            }
         }
         Ok(health)
     }

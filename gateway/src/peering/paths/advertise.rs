@@ -1,12 +1,9 @@
 //! Turns the names and addresses that this gateway advertises into its record in the registry.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::Handle;
-use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_supported_by_all};
-use isthmus_model::health::PeerTable;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NodeId;
 use isthmus_runtime::grid::sleep_about;
@@ -18,8 +15,7 @@ use super::PathTable;
 use super::connect::resolve;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the advertised names are resolved for gateways of version 0.2.0, and the retry delay while no name
-/// resolves.
+/// How often the advertised names are resolved for the registry's record, and the retry delay while none resolves.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -27,8 +23,6 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct AdvertisedHosts {
     /// The hosts, or `None` while they are unknown.
     pub(crate) hosts: watch::Receiver<Option<Vec<HostPort>>>,
-    /// Whether an operator configured the hosts. An auto-discovered list must not prevent the rollback of an upgrade.
-    pub(crate) is_configured: bool,
     pub(crate) allows_loopback: bool,
 }
 
@@ -48,12 +42,7 @@ pub(crate) async fn first_address(
 }
 
 /// Publishes the addresses of gateway `own` in `state`, for ever.
-pub(crate) async fn publish_addresses(
-    advertised: AdvertisedHosts,
-    (handle, own): (Handle, NodeId),
-    peers: watch::Receiver<Arc<PeerTable>>,
-    state: PathTable,
-) {
+pub(crate) async fn publish_addresses(advertised: AdvertisedHosts, (handle, own): (Handle, NodeId), state: PathTable) {
     let mut resolved = None::<(Vec<HostPort>, Instant)>;
     let mut first = None;
     loop {
@@ -66,15 +55,7 @@ pub(crate) async fn publish_addresses(
                 first = first_address(&hosts, recorded, advertised.allows_loopback).await;
                 resolved = Some((hosts.clone(), Instant::now()));
             }
-            let mut addresses = GatewayAddresses::new(first.or(recorded.filter(|_| !hosts.is_empty())), hosts);
-            let peers = peers.borrow().clone();
-            let is_understood = || match advertised.is_configured {
-                true => is_supported_by_all(ADDRESS_LISTS, &registry, own, &peers),
-                false => in_use(&registry) >= ADDRESS_LISTS,
-            };
-            if !addresses.advertised.is_empty() && !is_understood() {
-                addresses.advertised.clear();
-            }
+            let addresses = GatewayAddresses::new(first.or(recorded.filter(|_| !hosts.is_empty())), hosts);
             state.0.addresses.send_replace(Some(addresses));
         }
         sleep_about(POLL_INTERVAL).await;

@@ -13,9 +13,6 @@ pub(crate) struct PathSettings {
     pub(crate) may_use_relays: bool,
     pub(crate) has_no_address: bool,
     pub(crate) sidecars: SidecarPath,
-    /// Whether the cluster joined with version 0.3.0 or later. Only then are indirect paths on by default, so that an
-    /// upgrade never bypasses a firewall.
-    pub(crate) indirect_by_default: bool,
     /// The address at which the cluster's data planes reach the control port. The IP is unspecified if it must be
     /// derived from their connections.
     pub(crate) control: SocketAddr,
@@ -25,17 +22,12 @@ pub(crate) struct PathSettings {
 
 impl PathSettings {
     /// `control` is the bound address of the control port.
-    pub(crate) fn new(config: &GatewayConfig, indirect_by_default: bool, control: SocketAddr) -> Self {
+    pub(crate) fn new(config: &GatewayConfig, control: SocketAddr) -> Self {
         Self {
             acts_as_relay: config.east_west.relay,
-            may_use_relays: config.east_west.relayed.unwrap_or(indirect_by_default),
+            may_use_relays: config.east_west.relayed.unwrap_or(true),
             has_no_address: config.has_no_address(),
-            sidecars: config.east_west.sidecars.unwrap_or(if indirect_by_default {
-                SidecarPath::Auto
-            } else {
-                SidecarPath::Direct
-            }),
-            indirect_by_default,
+            sidecars: config.east_west.sidecars.unwrap_or(SidecarPath::Auto),
             control: config.control_contact().unwrap_or(control),
             join_peers: config.join.peers.clone(),
         }

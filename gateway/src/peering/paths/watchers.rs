@@ -87,12 +87,10 @@ impl Watchers {
     }
 }
 
-/// Converts a stream's request to a `WatchTerms`. Earlier versions expect to be watched back and do not report when
-/// they call, so they get `is_hub` and `is_calling`.
+/// Converts a stream's request to a `WatchTerms`.
 fn requested_terms(request: &watch::Sender<HealthRequest>) -> WatchTerms {
     let HealthRequest { is_quiet, interest, .. } = *request.borrow();
-    let Interest { is_calling, is_hub, is_first_hub, .. } =
-        interest.unwrap_or(Interest { is_calling: true, is_hub: true, ..Interest::default() });
+    let Interest { is_calling, is_hub, is_first_hub, .. } = interest.unwrap_or_default();
     WatchTerms { is_fast: !is_quiet, is_calling, is_hub, is_first_hub }
 }
 

@@ -80,7 +80,7 @@ async fn sidecar_is_listed_as_unresponsive_when_its_observe_reports_stop() {
     let registration = attach(&attached);
     let silent = || attached.list()[0].silent_for.is_some();
     tokio::time::advance(SILENCE_MAX * 2).await;
-    assert!(!silent() && attached.by_ticket(&[0; 32]).is_none(), "earlier versions give no sign of life");
+    assert!(!silent() && attached.by_ticket(&[0; 32]).is_none(), "it has not reported yet");
     let (watched, _asked) = attached.by_ticket(&[7; 32]).expect("attached");
     watched.record_report(SystemTime::now().into(), Some("1.2.3".to_owned()));
     assert!(!silent() && attached.list()[0].software.as_deref() == Some("1.2.3"));

@@ -34,7 +34,7 @@ pub(crate) struct Observation {
     /// A sentence that describes the event, in the past tense.
     pub(crate) what: String,
     pub(crate) cause: Option<String>,
-    /// The percentage of calls that are affected, which ranks the states of one event. Version 0.4.0 stored none.
+    /// The percentage of calls that are affected, which ranks the states of one event. A stored record may lack it.
     #[serde(default)]
     pub(crate) affected_percent: u32,
 }
@@ -96,8 +96,8 @@ pub(crate) struct Journal {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct JournalEntry {
     key: EventKey,
-    /// The worst state up to `changed_at`, which describes the event once it has ended. Version 0.4.0 stored only the
-    /// longest one, under this name.
+    /// The worst state up to `changed_at`, which describes the event once it has ended. A stored record may have
+    /// only the longest one, under this name.
     #[serde(rename = "typical")]
     worst: TimedState,
     /// The other states up to `changed_at`, the worst first.
@@ -119,7 +119,7 @@ impl JournalEntry {
     fn states(&self, now: UnixMillis) -> Vec<TimedState> {
         let mut states = vec![self.worst.clone()];
         states.extend_from_slice(&self.milder);
-        // Version 0.4.0 stored the longest stretch of a state, and showed the event's duration.
+        // A stored record with one state may have only its longest stretch, so the event's duration counts.
         if let [(_, millis)] = states.as_mut_slice() {
             *millis = self.lasted_ms.unwrap_or(0);
         }
@@ -194,7 +194,7 @@ impl Journal {
     }
 
     /// Returns the services with an ongoing failover of all calls, each with the cluster that the calls have left. It
-    /// omits the records of version 0.4.0, which took the cluster of a database's replica for a failed one.
+    /// omits stored records without a percentage, which may take a database's replica for a failed cluster.
     pub(crate) fn failed_clusters(&self) -> Vec<(ServiceName, ClusterName)> {
         let is_whole = |seen: &Observation| seen.affected_percent == 100;
         let keys = self.entries.iter().filter(|entry| entry.present.as_ref().is_some_and(is_whole)).map(|one| &one.key);

@@ -5,7 +5,7 @@
 //!    offer's secret, and the sidecar answers with one byte.
 //! 3. Both drop that TLS, and the session's own goes on over the new connection ([`crate::net::movable`]).
 //!
-//! Signals are frames of an extension type, which earlier versions ignore (RFC 9113 §5.5). HTTP requests cannot be
+//! Signals are frames of an extension type, which other HTTP/2 peers ignore (RFC 9113 §5.5). HTTP requests cannot be
 //! used: a session accepts no requests after a GOAWAY, but its streams may last for days beyond that.
 //!
 //! The secret is random, and is sent in the session: an offer has to be sent anyway, and one session can move many

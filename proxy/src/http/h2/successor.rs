@@ -9,6 +9,8 @@
 //!    reset. The reader follows when it gets to that trailer.
 //!
 //! Applications can send neither the request nor the trailer, because their `x-isthmus-` fields are stripped.
+//!
+//! The request is not sent again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,8 +34,7 @@ use super::transfers::{SessionTransfers, TransferDirection, TransferId};
 use super::window::Inflow;
 use super::writer::DataWriter;
 
-/// The ALPN protocol of a session whose streams can move: HTTP/2 with the additions of this module. Data planes of
-/// version 0.4.0 and before select `h2`.
+/// The ALPN protocol of a session whose streams can move: HTTP/2 with the additions of this module.
 pub const SESSION_ALPN: &[u8] = b"isthmus-h2";
 /// The label from which a session's key is derived (RFC 8446 §7.5).
 const KEY_LABEL: &[u8] = b"EXPERIMENTAL isthmus session key";

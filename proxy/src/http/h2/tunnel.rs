@@ -1,7 +1,6 @@
 //! A CONNECT stream as a byte stream.
 //!
-//! A TCP reset is sent as trailers, because RST_STREAM would discard the data queued before it. Data planes of version
-//! 0.2.0 treat these trailers as a normal end of stream.
+//! A TCP reset is sent as trailers, because RST_STREAM would discard the data queued before it.
 
 use std::io;
 use std::pin::Pin;

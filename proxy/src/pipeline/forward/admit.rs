@@ -12,10 +12,10 @@ use isthmus_model::view::Service;
 use super::UpstreamRequest;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
-use crate::http::fields::{DeliveryStatus, RequestRank};
+use crate::http::fields::RequestRank;
 use crate::http::replay::Replay;
 use crate::observe::flow::grpc_status;
-use crate::pipeline::context::{Connection, ConnectionScope, Error, Exchange, PeerSession, is_grpc};
+use crate::pipeline::context::{Connection, ConnectionScope, Exchange, PeerSession, is_grpc};
 use crate::upstream::admission::{Entry, Permit};
 use crate::upstream::application::AppError;
 use crate::upstream::balance::attempts::RetrySafety;
@@ -62,7 +62,7 @@ pub(super) struct ProtectedCall<'a> {
     /// The address of a client without a sidecar.
     client: Option<IpAddr>,
     /// The rank that the caller's data plane has stated.
-    rank: Option<RequestRank>,
+    rank: RequestRank,
     /// Whether this data plane must not offer the request to another instance.
     is_sticky: bool,
 }
@@ -72,39 +72,33 @@ impl<'a> ProtectedCall<'a> {
     pub(super) fn inbound(service: &'a Service, connection: &'a Connection, exchange: &Exchange) -> Self {
         let address = connection.peer.remote_address();
         let ConnectionScope::Session(session, _) = &connection.scope else {
-            return Self { service, origin: Origin::ApplicationPort, client: address, rank: None, is_sticky: true };
+            return Self {
+                service,
+                origin: Origin::ApplicationPort,
+                client: address,
+                rank: RequestRank::default(),
+                is_sticky: true,
+            };
         };
         let has_affinity = session.selection.as_ref().and_then(Selection::clients).is_some();
         Self {
             service,
             origin: Origin::Session(session, address),
             client: exchange.client_address,
-            rank: exchange.rank,
+            rank: exchange.rank.unwrap_or_default(),
             is_sticky: has_affinity || exchange.is_private,
         }
     }
 
     /// Describes a call of this data plane's own clients to an instance without a sidecar.
     pub(super) fn outbound(service: &'a Service, client: Option<IpAddr>, rank: RequestRank) -> Self {
-        Self { service, origin: Origin::Outbound, client, rank: Some(rank), is_sticky: true }
+        Self { service, origin: Origin::Outbound, client, rank, is_sticky: true }
     }
 
     /// Whether a gateway may offer the request to another of its instances after a `refusal`. A request that has waited
     /// goes back to its caller, whose budget decides.
     pub(super) fn may_move_after(&self, refusal: &Overloaded) -> bool {
         !self.is_sticky && !refusal.has_waited
-    }
-
-    /// Returns the error for the caller. A caller that must wait is refused only if the queue is full, and must not
-    /// learn that it could try elsewhere.
-    pub(super) fn refusal_error(&self, refusal: &Overloaded) -> Error {
-        let busy = Error::busy(refusal.to_string());
-        if self.must_wait() { Error { delivery: DeliveryStatus::Denied, ..busy } } else { busy }
-    }
-
-    /// Whether a refusal could send the call to a standby. Data planes before version 0.5.0 do that, and state no rank.
-    fn must_wait(&self) -> bool {
-        matches!(self.origin, Origin::Session(..)) && self.rank.is_none() && self.service.options.may_have_standby
     }
 
     /// Waits until the instance at `address` may get the request. The guard is to be held until the response begins.
@@ -147,7 +141,7 @@ impl<'a> ProtectedCall<'a> {
 
     /// Returns the properties that a limiter needs at rest.
     fn arrival(&self, outgoing: &UpstreamRequest<'_>) -> Arrival {
-        let RequestRank { criticality, was_refused } = self.rank.unwrap_or_default();
+        let RequestRank { criticality, was_refused } = self.rank;
         let workload = if let Origin::Session(session, _) = self.origin { session.client_key } else { 0 };
         let mirror = if criticality == Criticality::Mirror { MIRROR_KEY } else { 0 };
         Arrival {
@@ -170,15 +164,9 @@ impl<'a> ProtectedCall<'a> {
             return None;
         }
 
-        // Data planes before version 0.5.0 state no rank. They leave a cluster that has the service only by failover.
-        let has_left_own_instances = self.rank.is_none()
-            && self.service.steering.is_none()
-            && self.service.remotes.iter().any(|remote| remote.cluster.name == *caller);
         // With HTTP/1, a body that waits hinders no other request.
         let has_small_window = outgoing.is_http2 && !matches!(self.origin, Origin::Session(..));
         Some(Arrival {
-            criticality: if has_left_own_instances { Criticality::Failover } else { arrival.criticality },
-            must_wait: self.must_wait(),
             body_len: body_len(outgoing).map(|len| if has_small_window { len } else { len / SESSION_WINDOW_RATIO }),
             ..arrival
         })

@@ -187,12 +187,12 @@ impl Attempt<'_> {
             Some(private) => Box::pin(sessions.lease_private(private, callee, stall_signal)).await?,
             None => sessions.lease_stream(callee, stall_signal).await?,
         };
-        let failed = |error, pick: &Pick| {
-            let is_session_over = sessions.may_try_another(&lease, &error, pick.key(), service);
+        let failed = |error| {
+            let is_session_over = lease.may_try_another(&error);
             AttemptFailure { is_session_over, ..AttemptFailure::from(error) }
         };
         if outgoing.needs_settings() {
-            Box::pin(lease.wait_for_settings(stall_signal)).await.map_err(|error| failed(error, pick))?;
+            Box::pin(lease.wait_for_settings(stall_signal)).await.map_err(failed)?;
             if lease.may_have_large_windows() {
                 body.expect_grown_window();
             }
@@ -201,9 +201,7 @@ impl Attempt<'_> {
         if (is_write || outgoing.needs_settings()) && lease.liveness().is_unconfirmed() {
             // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
             // sessions.
-            Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(stall_signal)))
-                .await
-                .map_err(|error| failed(error, pick))?;
+            Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(stall_signal))).await.map_err(failed)?;
         }
         if is_write {
             lease.record_write();
@@ -218,7 +216,7 @@ impl Attempt<'_> {
         let is_watched =
             outgoing.retry_safety().may_repeat(Delivery::Unknown) || destination.service.steering.is_some();
         let sent = lease.send(request, is_watched.then_some(stall_signal)).await;
-        let mut response = sent.map_err(|error| failed(error, &waiting.state.pick))?;
+        let mut response = sent.map_err(failed)?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         waiting.state.pair = counted;
@@ -232,9 +230,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns the rank for the called data plane, unless that would assume the same: the header costs both sides time. It
-/// takes a call without a rank for one of version 0.4.0, which needs other treatment if the service has a standby, or
-/// if the call leaves a cluster that exports the service.
+/// Returns the rank for the called data plane, unless that would assume the same: the header costs both sides time. The
+/// last release assumes otherwise if the service has a standby, or if the call leaves a cluster that exports it.
 fn stated_rank(pick: &Pick, service: &Service) -> Option<RequestRank> {
     let is_whole_import = service.federated
         && !service.exported_here

@@ -338,7 +338,7 @@ async fn open_at(
     PeerFields { peer: lease.describe_own(observer), ..fields.clone() }.write(request.headers_mut());
     // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
     let mut response = lease.send(request, Some(stall_signal)).await.map_err(|error| {
-        let is_session_over = plane.sessions().may_try_another(&lease, &error, pick.key(), name);
+        let is_session_over = lease.may_try_another(&error);
         AttemptFailure { is_session_over, ..undelivered_failure(error) }
     })?;
     check_delivery(&mut response, &lease, AttemptFailure::no_capacity)?;

@@ -67,8 +67,6 @@ fn with_sidecars(ids: &[u64], total: u32) -> Arc<Service> {
     let mut backend = remote(1, total);
     backend.capacity = Capacity { ready: u32::try_from(ids.len().max(1)).expect("few"), total };
     backend.sidecars = Arc::new([SidecarGroup { variant: None, ids: ids.iter().copied().map(SidecarId).collect() }]);
-    let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
-    gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     Arc::new(Service { remotes: vec![backend], ..Service::clone(&service(0)) })
 }
 

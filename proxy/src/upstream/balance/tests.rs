@@ -46,8 +46,6 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
         east_west,
         reach: Reach::Up,
         has_health_stream: true,
-        supports_affinity: false,
-        can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
         is_refusing: false,
@@ -130,7 +128,6 @@ fn sticky_service() -> Arc<Service> {
         backend.sidecars = Arc::new([SidecarGroup { variant: None, ids: (0..12).map(SidecarId).collect() }]);
         let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
         gateways.insert(2, GatewayEndpoint { east_west: ([10, 2, 0, number], 15443).into(), ..gateways[&1].clone() });
-        gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
         backend
     };
     Arc::new(Service {
@@ -469,7 +466,7 @@ fn a_remote_sidecar_is_found_through_each_of_its_gateways() {
     let mut backend = remote(1, 1);
     let id = SidecarId::of(([10, 1, 1, 1], 15006).into());
     let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
-    let first = GatewayEndpoint { can_select_sidecar: true, ..gateways[&1].clone() };
+    let first = gateways[&1].clone();
     *gateways = BTreeMap::from([
         (2, GatewayEndpoint { east_west: ([10, 1, 0, 2], 15443).into(), ..first.clone() }),
         (1, first),

@@ -29,6 +29,15 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Whether a request that failed with `error` may be resent on another session to the same destination. A session
+    /// that its peer has refused is retired.
+    pub(crate) fn may_try_another(&self, error: &SessionSendError) -> bool {
+        if matches!(error, SessionSendError::Refused) {
+            self.retire();
+        }
+        matches!(error, SessionSendError::NotSent(_))
+    }
+
     /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
         let stream = session.streams.add_stream();

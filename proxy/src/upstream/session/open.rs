@@ -241,9 +241,6 @@ async fn drive_connection(
         metrics.count_failed_handshake(FailureReason::Tls);
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
-        if *first_message.borrow() == FirstMessage::Refusal {
-            pool.record_refused_name(&key);
-        }
         pool.remove_session(&key, &session);
     }
     match ended {

@@ -54,8 +54,6 @@ pub struct Arrival {
     pub client: ClientKey,
     /// Whether another instance has refused the request, which has used up a part of its caller's patience.
     pub was_refused: bool,
-    /// Whether the request must wait instead of being refused.
-    pub must_wait: bool,
     /// The bytes of its connection's window that the request's unread body takes, scaled to a window of 4 MiB. `None`
     /// if the body's length is unknown.
     pub body_len: Option<u64>,

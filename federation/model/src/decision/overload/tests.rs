@@ -132,8 +132,6 @@ scenarios! {
     long_tail: for_all_loads(survivor(8), |load| { load.median_secs = |_| 0.127; load.sigma = 1.0 })
         => |with, _| with.all_good >= 62.0 && with.good[0] >= 85.0;
     constant_service_time: for_all_loads(survivor(2), |load| load.sigma = 0.0) => survives;
-    callers_that_must_wait: for_all_loads(survivor(2), |load| load.arrival.must_wait = true)
-        => |with, without| survives(with, without) && with.refused == [0, 0];
     beside_long_polls: with_load(survivor(2), long_polls(5.0))
         => |with, without| with.good[0] >= 90.0 && with.good[1] >= 35.0 && with.good[2] >= without.good[2];
     beside_a_hasty_client: with_load(survivor(4), Load { patience_secs: 0.05, ..load(3, 1.0) }) => |with, _| with.good[0] >= 90.0;
@@ -462,7 +460,7 @@ fn fixed_limit_refuses_nothing_while_no_request_ends() {
 fn queue_is_bounded_by_requests_and_by_their_bytes() {
     for (body_len, expected) in [(0, 4_096), (64 << 10, 32), (1 << 30, 2)] {
         let mut limiter = fixed(1);
-        let arrival = Arrival { must_wait: true, body_len: Some(body_len), ..Arrival::default() };
+        let arrival = Arrival { body_len: Some(body_len), ..Arrival::default() };
         let queued = (0..5_000).filter(|_| matches!(limiter.arrive(arrival, 0.0), Admission::Queued(_)));
         assert_eq!(queued.count(), expected);
     }

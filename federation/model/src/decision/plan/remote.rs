@@ -16,8 +16,8 @@ use crate::service::Capacity;
 use crate::service::selection::{Selection, SidecarId};
 use crate::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
 
-/// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity, as
-/// long as it keeps the mapping of version 0.4.0. For larger services, the remote gateways assign client groups to
+/// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity, unless
+/// the service is exported. For larger services, the remote gateways assign client groups to
 /// instances. [Portable affinity](Service::portable_affinity) addresses all sidecars.
 const AFFINITY_SIDECARS_MAX: usize = 16;
 
@@ -69,9 +69,7 @@ pub(super) fn remote_candidates(
         None => Selection::Any { variant: backend.variant, clients: None },
     };
     if known == 0 || rest.total > 0 {
-        // An older gateway would mistake the label of `Selection::Plain` for an instance's host name.
-        let is_known = |gateway: &GatewayEndpoint| known == 0 || cluster.can_select_sidecar_at(gateway.east_west);
-        let gateways = one_per_address(cluster, is_known);
+        let gateways = one_per_address(cluster);
         all.extend(gateways.iter().map(|gateway| candidate(*gateway, &selection, rest, gateways.len())));
     }
     all
@@ -83,14 +81,11 @@ pub(super) fn proximity(service: &Service, port: u16, cluster: &RemoteCluster) -
     if cluster.proximity == Proximity::OtherRegion && is_next { Proximity::NextRegion } else { cluster.proximity }
 }
 
-/// Returns the gateways that pass the filter, one per address. Gateways behind one load balancer are one destination,
+/// Returns one gateway per address. Gateways behind one load balancer are one destination,
 /// which is up as long as one of them is.
-fn one_per_address(
-    cluster: &RemoteCluster,
-    is_meant: impl Fn(&GatewayEndpoint) -> bool,
-) -> Vec<(&NodeId, &GatewayEndpoint)> {
+fn one_per_address(cluster: &RemoteCluster) -> Vec<(&NodeId, &GatewayEndpoint)> {
     let mut found: Vec<(&NodeId, &GatewayEndpoint)> = Vec::new();
-    for gateway in cluster.gateways.iter().filter(|(_, gateway)| is_meant(gateway)) {
+    for gateway in &cluster.gateways {
         match found.iter_mut().find(|(_, other)| other.east_west == gateway.1.east_west) {
             Some(there) if there.1.reach == Reach::Down => *there = gateway,
             Some(_) => {}
@@ -117,13 +112,12 @@ fn addressable_sidecars(service: &Service, port: u16, backend: &RemoteBackend) -
     if is_limited && sidecars.len() > AFFINITY_SIDECARS_MAX { Vec::new() } else { sidecars }
 }
 
-/// The gateways that can forward to a named sidecar, narrowed to reachable and non-ejected ones if there are any.
+/// The gateways that forward to a named sidecar, narrowed to reachable and non-ejected ones if there are any.
 struct SidecarGateways<'a>(Vec<(&'a NodeId, &'a GatewayEndpoint)>);
 
 impl<'a> SidecarGateways<'a> {
     fn find(cluster: &'a RemoteCluster, usable: &dyn Fn(&UpstreamKey) -> bool) -> Self {
-        let mut known: Vec<_> =
-            cluster.gateways.iter().filter(|(_, gateway)| cluster.can_select_sidecar_at(gateway.east_west)).collect();
+        let mut known: Vec<_> = cluster.gateways.iter().collect();
         let is_up = |gateway: &GatewayEndpoint| gateway.reach != Reach::Down;
         let key = |at: SocketAddr| UpstreamKey::Remote(cluster.name.clone(), at, Selection::ALL);
         let is_free = |gateway: &GatewayEndpoint| usable(&key(gateway.east_west));

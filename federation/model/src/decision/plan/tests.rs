@@ -60,8 +60,6 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
                 east_west,
                 reach: *reach,
                 has_health_stream: true,
-                supports_affinity: false,
-                can_select_sidecar: false,
                 fallbacks: Vec::new(),
                 is_indirect: false,
                 is_refusing: false,
@@ -305,13 +303,11 @@ fn weights_divide_a_cluster_among_its_gateways_and_are_never_zero() {
     assert_eq!(weights(&[Up], u32::MAX), [u32::MAX]);
 }
 
-/// Makes the backend's gateways forward to named sidecars: `sidecars` of one variant, and `others` of another.
+/// Gives the backend named sidecars: `sidecars` of one variant, and `others` of another.
 pub(super) fn with_sidecars(backend: RemoteBackend, sidecars: u64, others: u64) -> RemoteBackend {
-    let mut cluster = RemoteCluster::clone(&backend.cluster);
-    cluster.gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     let group = |variant, ids: std::ops::Range<u64>| SidecarGroup { variant, ids: ids.map(SidecarId).collect() };
     let groups = [group(Some(VariantId(1)), 0..sidecars), group(Some(VariantId(2)), 100..100 + others)];
-    RemoteBackend { cluster: Arc::new(cluster), sidecars: Arc::new(groups), ..backend }
+    RemoteBackend { sidecars: Arc::new(groups), ..backend }
 }
 
 fn selections(plan: &LocalityPlan) -> Vec<(Selection, u32)> {
@@ -338,23 +334,6 @@ fn remote_sidecars_are_separate_destinations() {
         [(Selection::Sidecar { id: SidecarId(100), variant }, 1)],
         "a subset's own"
     );
-}
-
-#[test]
-fn sidecars_are_selected_only_if_all_live_gateways_at_the_address_support_it() {
-    let backend = with_sidecars(remote(1, OtherRegion, &[Up, Up], 2, 2), 2, 0);
-    let shared = |second_reach: Reach| {
-        let mut cluster = RemoteCluster::clone(&backend.cluster);
-        let address = cluster.gateways[&100].east_west;
-        let second = cluster.gateways.get_mut(&101).expect("there");
-        second.east_west = address;
-        second.can_select_sidecar = false;
-        second.reach = second_reach;
-        let backend = RemoteBackend { cluster: Arc::new(cluster), ..backend.clone() };
-        selections(&plan(&service(0, 0, vec![backend]), PORT, all_usable))
-    };
-    assert!(shared(Up).iter().all(|(selection, _)| *selection == Selection::ALL));
-    assert!(shared(Down).iter().all(|(selection, _)| matches!(selection, Selection::Sidecar { .. })));
 }
 
 #[test]

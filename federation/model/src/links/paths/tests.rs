@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::fixture;
+use crate::health::PeerHealth;
 use crate::value::map::OrdMap;
 
 const OWN: NodeId = 1;

@@ -20,7 +20,7 @@ fn drain(fed: &mut Federated, draining: bool, by: Attribution) -> Result<Outcome
 fn attribution_goes_only_to_the_records_of_its_command_also_in_a_full_log() {
     let mut fed = Federated::of_two();
     assert_eq!(drain(&mut fed, false, by("root", "no change")), Ok(Outcome::Unchanged));
-    assert!(!fed.registry.needs_protocol_7(), "nothing was recorded");
+    assert!(!fed.registry.has_attributions, "nothing was recorded");
 
     for number in 0..audit::RECORDS_MAX + 2 {
         let attribution = by("root", &number.to_string());
@@ -31,7 +31,7 @@ fn attribution_goes_only_to_the_records_of_its_command_also_in_a_full_log() {
         assert_eq!(audit::count_known(records, &earlier), records.len() - 1);
         assert_eq!(records.last().and_then(|record| record.by.as_ref()), Some(&attribution));
     }
-    assert!(fed.registry.needs_protocol_7());
+    assert!(fed.registry.has_attributions);
 }
 
 #[test]

@@ -81,10 +81,10 @@ fn a_cluster_at_its_limit_of_denied_keys_recovers_when_they_expire() {
 
     fed.now = expiry;
     fed.refuses("us-west", ask(refused), limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX));
-    assert!(fed.registry.is_limited_by_expired_keys(UnixMillis(fed.now)) && !fed.registry.needs_protocol_7());
+    assert!(fed.registry.is_limited_by_expired_keys(UnixMillis(fed.now)) && !fed.registry.has_forgotten_keys);
     fed.changes("us-east", Command::ForgetExpiredKeys);
     fed.leaves_as_is("us-east", Command::ForgetExpiredKeys);
     assert_eq!(fed.registry.denied().len(), departure::DENIED_BY_ITSELF_MAX - 2 * 99, "later keys stay denied");
-    assert!(fed.registry.needs_protocol_7());
+    assert!(fed.registry.has_forgotten_keys);
     fed.changes("us-west", ask(refused));
 }

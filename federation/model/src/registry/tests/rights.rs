@@ -190,7 +190,7 @@ fn with_member(role: ClusterRole, is_named: bool) -> Federated {
         fed.apply("us-east", redeem(3, fixture::introduction("m", &format!("gw-{key}"), "r1", key))).expect("admitted");
         fed.changes("us-east", issue(key.into(), key, ROOT));
     }
-    let envelopes = fixture::envelopes(fed.registry.keepers(&BTreeSet::new()));
+    let envelopes = fixture::envelopes(fed.registry.keepers());
     for command in [
         Command::Reseal { root: Digest([ROOT; 32]), envelopes },
         allow_export("given"),
@@ -227,7 +227,6 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         shut_out: None,
         silences: Default::default(),
         has_flat_network: false,
-        has_portable_affinity: true,
         has_brownout_failover: false,
         has_overload_protection: true,
     }

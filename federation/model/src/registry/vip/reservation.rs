@@ -10,7 +10,7 @@ use crate::name::ServiceName;
 const RESERVED_MIN: u32 = 32;
 
 /// Returns the placeholder service name that reserves `number`. The placeholder is stored as a withdrawn service, so it
-/// is released after the usual quarantine, and earlier versions can read the table.
+/// is released after the usual quarantine.
 fn reservation_name(number: VipNumber) -> ServiceName {
     format!("isthmus-system/reserved-{}", number.0).parse().expect("a number is valid in a label")
 }

@@ -166,7 +166,7 @@ pub fn evaluate_policies<'a>(
     });
     let path = access.http.filter(|_| about_paths).map(|http| RequestPath::read(http.path())).transpose()?;
     // Policies that only log never cause a path to be rejected.
-    let is_audited = |says: &AccessRules| says.action.logs_since().is_some() && says.is_about_paths();
+    let is_audited = |says: &AccessRules| says.action.only_logs() && says.is_about_paths();
     let for_audit = access
         .http
         .filter(|_| path.is_none() && rules.iter().any(|AppliedPolicy { access_rules, .. }| is_audited(access_rules)));

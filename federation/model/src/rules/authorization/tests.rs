@@ -421,5 +421,4 @@ fn external_authorizer_is_called_once_unless_another_policy_denies() {
         Ok(1),
         "bytes may be anything"
     );
-    assert_eq!((both[0].form(), deny(admin()).form()), (3, 1));
 }

@@ -16,7 +16,7 @@ pub struct RouteBackend {
     /// The service's name.
     pub service: ServiceName,
     /// The external host that gets the requests instead: a name, or a wildcard for the host that was called. `service`
-    /// then has the route's namespace and a name that no service has, so that older sidecars answer 500.
+    /// then has the route's namespace and a name that no service has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external: Option<Arc<str>>,
     /// Its port, or [`CALLED_PORT`].

@@ -44,7 +44,6 @@ struct ServiceRouteTable {
     routes: Vec<ServiceRoute>,
     /// The matches of the request routes, in order of precedence.
     entries: Vec<RouteEntry<Arc<[u16]>>>,
-    form: u32,
     /// Whether any match is restricted to selected callers.
     selects_callers: bool,
 }
@@ -158,17 +157,8 @@ impl ServiceRoutes {
         let mut all: Vec<_> =
             for_requests.flat_map(|route| rule_entries(&route.rules, route.in_order, &route.ports)).collect();
         sort_by_precedence(&mut all);
-        let form = |route: &ServiceRoute| {
-            let rules = route.rules.iter().map(RouteRule::form).max().unwrap_or(0);
-            match (route.in_order, route.server_names.is_some()) {
-                (true, _) => rules.max(3),
-                (false, true) => rules.max(2),
-                (false, false) => rules,
-            }
-        };
-        let form = routes.iter().map(form).max().unwrap_or(0);
         let selects_callers = routes.iter().any(|route| has_caller_match(&route.rules));
-        Self(Some(Arc::new(ServiceRouteTable { routes, entries: all, form, selects_callers })))
+        Self(Some(Arc::new(ServiceRouteTable { routes, entries: all, selects_callers })))
     }
 
     /// Returns the routes for the calling workload at this address; `None` if they are the same for all callers.
@@ -188,12 +178,6 @@ impl ServiceRoutes {
     #[must_use]
     pub fn routes(&self) -> &[ServiceRoute] {
         self.0.as_ref().map_or(&[], |table| &table.routes)
-    }
-
-    /// Returns the first version of the rule format that can express all routes.
-    #[must_use]
-    pub fn form(&self) -> u32 {
-        self.0.as_ref().map_or(0, |table| table.form)
     }
 
     /// The routes for a port; `None` where there are none, so that a request goes to the service itself.

@@ -103,7 +103,7 @@ mod tests {
             (&many_groups, &"a".repeat(40), "a"),
         ] {
             let regex: Regex = written.parse().expect(written);
-            assert_eq!((regex.matches(matching), regex.matches(other), regex.form()), (true, false, 6), "{written}");
+            assert_eq!((regex.matches(matching), regex.matches(other)), (true, false), "{written}");
         }
     }
 

@@ -390,7 +390,7 @@ fn advertised_capacity_reflects_exports_and_probe_results() {
 }
 
 #[test]
-fn only_exported_services_switch_to_portable_affinity() {
+fn only_exported_services_have_portable_affinity() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/remote", http());
@@ -403,11 +403,7 @@ fn only_exported_services_switch_to_portable_affinity() {
         switched.map(|one| one.name.name.to_string()).collect()
     };
 
-    let sources = world.sources();
-    let mut builder = Builder::new(ViewSources { has_portable_affinity: false, ..sources.clone() });
-    assert!(portable(builder.view(), Extent::Clusterset).is_empty());
-
-    let view = builder.build_if_changed(sources).expect("a change");
+    let view = Builder::new(world.sources()).view().clone();
     assert_eq!(portable(&view, Extent::Clusterset), ["namesake", "own", "remote"]);
     assert_eq!(portable(&view, Extent::Cluster), ["own", "remote"]);
 }

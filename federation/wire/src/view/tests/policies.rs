@@ -1,4 +1,4 @@
-//! Tests that authorization policies arrive with the services that they apply to, or else no peer is admitted.
+//! Tests that authorization policies arrive with the services that they apply to.
 
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authentication::{
@@ -12,8 +12,6 @@ use isthmus_model::rules::http::HeaderField;
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::pattern::{Pattern, PatternError};
 use isthmus_model::rules::selector::Selector;
-use isthmus_model::service::ClusterTrust::{SelfNamed, Trusted, Untrusted};
-use isthmus_model::service::ExportTo;
 
 use super::*;
 
@@ -164,56 +162,16 @@ fn guarded() -> View {
 }
 
 #[test]
-fn sidecar_too_old_for_policies_does_not_receive_its_own_instance() {
+fn a_policy_and_its_removal_reach_the_sidecar() {
     let full = guarded();
-    let asked = |rules_form| Asked { own_address: Some(OWN_ADDRESS.into()), rules_form, ..asking(&[1]) };
-    let received = |form| {
-        let (to, update) = difference(&start(), &full, &asked(form));
-        let applied = apply(&start(), update.expect("news")).expect("own message");
-        assert_eq!(applied, to);
-        applied
-    };
-    let instances = |view: &View| view.services[&service_name(1)].endpoints.len();
-    let view = received(FORM);
-    assert_eq!((view.authorizations.len(), instances(&view)), (1, 2));
-    let view = received(0);
-    assert_eq!((view.authorizations.len(), instances(&view)), (0, 1), "only the one elsewhere");
-    assert!(is_sidecar_too_old(&full, &asked(0)) && !is_sidecar_too_old(&full, &asked(FORM)));
-    // Without policies, an old sidecar gets all instances. When a policy appears, its own instance is withdrawn.
-    let open = View { authorizations: OrdMap::new(), ..full.clone() };
-    let (from, _) = difference(&start(), &open, &asked(0));
-    assert_eq!(instances(&from), 2);
-    let (to, update) = difference(&from, &full, &asked(0));
-    assert_eq!((instances(&to), apply(&from, update.expect("news"))), (1, Ok(to.clone())));
-    // The removal of a policy is sent too.
-    let (from, _) = difference(&start(), &full, &asked(FORM));
-    let (to, update) = difference(&from, &open, &asked(FORM));
+    let asked = Asked { own_address: Some(OWN_ADDRESS.into()), ..asking(&[1]) };
+    let (from, update) = difference(&start(), &full, &asked);
+    assert_eq!(apply(&start(), update.expect("news")), Ok(from.clone()));
+    assert_eq!((from.authorizations.len(), from.services[&service_name(1)].endpoints.len()), (1, 2));
+
+    let (to, update) = difference(&from, &View { authorizations: OrdMap::new(), ..full }, &asked);
     assert_eq!(apply(&from, update.expect("news")), Ok(to.clone()));
     assert!(to.authorizations.is_empty());
-}
-
-#[test]
-fn old_sidecar_gets_a_deny_policy_for_unlisted_and_untrusted_clusters() {
-    for (list, trust, denials) in
-        [(Some("*"), Trusted, 0), (Some("other"), Trusted, 1), (None, Untrusted, 1), (None, SelfNamed, 1)]
-    {
-        let mut full = View { authorizations: OrdMap::new(), ..guarded() };
-        let any = RemoteCluster::clone(full.clusters.values().next().expect("one"));
-        let laptop = RemoteCluster { name: "laptop".parse().expect("valid"), trust, ..any };
-        full.clusters.insert(laptop.name.clone(), laptop.into());
-        let export_to = list.map(|one| ExportTo([one.parse().expect("valid")].into()).into());
-        full.insert(Arc::new(Service {
-            exported_here: true,
-            export_to,
-            ..Service::clone(&full.services[&service_name(1)])
-        }));
-        for (rules_form, expected) in [(FORM, 0), (6, denials)] {
-            let asked = Asked { own_address: Some(OWN_ADDRESS.into()), rules_form, ..asking(&[1]) };
-            let (to, update) = difference(&start(), &full, &asked);
-            assert_eq!(to.authorizations.len(), expected, "{list:?}, {trust:?}");
-            assert_eq!(apply(&start(), update.expect("news")), Ok(to));
-        }
-    }
 }
 
 #[test]

@@ -320,30 +320,6 @@ fn missing_or_oversized_fields_are_refused_by_name() {
 }
 
 #[test]
-fn a_sidecar_gets_only_routes_that_it_understands() {
-    let full = two_services(Reach::Up);
-    let plain = RouteRule::new(std::vec![Match::default()], RouteAction::Forward(Vec::new()));
-    let later = RouteRule { host: Some("www.example.com".to_owned()), ..plain.clone() };
-    for (rule, form, expected) in [(&plain, 0, 1), (&later, 1, 0), (&later, FORM, 1)] {
-        let rules = Arc::from([rule.clone()]);
-        let routes = ServiceRoutes::new(std::vec![ServiceRoute {
-            ports: Arc::from([]),
-            rules,
-            server_names: None,
-            in_order: false,
-            clients: None
-        }])
-        .expect("one");
-        let mut routed = full.clone();
-        let service = Service::clone(&full.services[&service_name(1)]);
-        routed.insert(Arc::new(Service { routes, ..service }));
-        let asked = Asked { rules_form: form, ..asking(&[1]) };
-        let (to, _) = difference(&start(), &routed, &asked);
-        assert_eq!(to.services[&service_name(1)].routes.routes().len(), expected, "{form}");
-    }
-}
-
-#[test]
 fn a_sidecar_gets_the_routes_of_its_own_namespace() {
     let full = two_services(Reach::Up);
     let routes = |host: &str| {

@@ -35,8 +35,7 @@ struct LogSurvey {
     last_term: u64,
     last_log: u64,
     committed: u64,
-    /// Version 0.4.0 does not state them.
-    fenced: Option<Vec<String>>,
+    fenced: Vec<String>,
 }
 
 /// The answer of `registry discard`.
@@ -282,8 +281,7 @@ fn format_surveys(surveys: &[LogSurvey]) -> String {
     let mut table = Table::new(&["GATEWAY", "TERM", "LAST ENTRY", "AGREED", "VOTERS", "FENCED"]);
     for LogSurvey { gateway, voters, last_term, last_log, committed, fenced } in surveys {
         let [term, last, agreed] = [last_term, last_log, committed].map(u64::to_string);
-        let fenced = fenced.as_ref().map_or_else(|| "unknown".to_owned(), |fenced| fenced.join(", "));
-        table.row([gateway.clone(), term, last, agreed, voters.join(", "), fenced]);
+        table.row([gateway.clone(), term, last, agreed, voters.join(", "), fenced.join(", ")]);
     }
     table.to_string()
 }

@@ -4,7 +4,9 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use isthmus_model::LAST_RELEASE;
 use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::rules::EARLIEST_FORM;
 use isthmus_wire::control::Hello;
 use tonic::{Code, Status};
 
@@ -20,7 +22,12 @@ pub(super) async fn authenticate_client(
     source: Option<IpAddr>,
 ) -> Result<(WorkloadName, SidecarCredential), Status> {
     let stranger = matches!(presented, PresentedCredential::User(uid) if !inputs.users.contains_key(&uid));
-    let authenticated = if hello.service_account_token.is_empty() {
+    let authenticated = if hello.rules_form < EARLIEST_FORM {
+        // It would ignore the rules that it does not know, and admit more than they allow.
+        Err(Status::failed_precondition(format!(
+            "this sidecar is too old: upgrade isthmus-proxy to {LAST_RELEASE} or later"
+        )))
+    } else if hello.service_account_token.is_empty() {
         let registry = inputs.registry.borrow().clone();
         authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
     } else {

@@ -1,15 +1,11 @@
 //! Tests of the control service over its socket, with a bare gRPC stream as the sidecar.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 
 use hyper_util::rt::TokioIo;
 use isthmus_config::ControlSocketConfig;
 use isthmus_identity::{ClusterAuthority, INTERMEDIATE_LIFETIME, PrivateKey, RootAuthority};
-use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::authorization::{self, AccessRules};
-use isthmus_model::rules::selector::Selector;
-use isthmus_model::service::{self, AppProtocol, ServicePort};
+use isthmus_model::rules::EARLIEST_FORM;
 use isthmus_tests::harness::HANG_GUARD;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::control::control_server::ControlServer;
@@ -104,6 +100,13 @@ impl TestServer {
 
     /// Attaches a sidecar that sends `hello`.
     async fn greeted(&self, hello: Hello) -> Sidecar {
+        let mut sidecar = self.connect(hello).await;
+        let welcome = sidecar.next().await;
+        assert!(matches!(welcome, ToSidecar::Welcome(welcome) if welcome.identity.ends_with("/ns/shop/sa/reviews")));
+        sidecar
+    }
+
+    async fn connect(&self, hello: Hello) -> Sidecar {
         let path = self.socket.clone();
         let connect = tower::service_fn(move |_| {
             let path = path.clone();
@@ -116,10 +119,7 @@ impl TestServer {
         let first = FromSidecar { message: Some(FromSidecarMessage::Hello(hello)) };
         outbox.send(first).await.expect("room");
         let incoming = ControlClient::new(channel).attach(ReceiverStream::new(messages)).await.expect("attached");
-        let mut sidecar = Sidecar { outbox, incoming: incoming.into_inner() };
-        let welcome = sidecar.next().await;
-        assert!(matches!(welcome, ToSidecar::Welcome(welcome) if welcome.identity.ends_with("/ns/shop/sa/reviews")));
-        sidecar
+        Sidecar { outbox, incoming: incoming.into_inner() }
     }
 }
 
@@ -190,41 +190,11 @@ async fn roots_are_sent_once_to_a_sidecar_with_an_older_epoch() {
 }
 
 #[tokio::test]
-async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
-    let instance = Arc::new(service::Endpoint {
-        address: OWN,
-        ports: [(80, 8080)].into(),
-        sidecar_port: Some(15006),
-        workload: "shop/reviews".parse().expect("valid"),
-        ready: true,
-        silent: BTreeSet::new(),
-        secondary: false,
-        unconfirmed: false,
-        istio_ports: BTreeSet::new(),
-        place: None,
-        labels: None,
-    });
-    let service = isthmus_model::view::Service {
-        ports: vec![ServicePort { name: None, port: 80, protocol: AppProtocol::Http }],
-        federated: true,
-        exported_here: true,
-        endpoints: Arc::from([service::Endpoint::clone(&instance)]),
-        ..isthmus_model::view::Service::new("shop/reviews".parse().expect("valid"))
-    };
-    let full = View::clone(&knowing(&[1], 1)).with_services([service]);
-    let nobody = AccessRules { action: authorization::AuthzAction::Allow, rules: Vec::new() };
-    let policy = authorization::AuthorizationPolicy::new(vec![Selector::All], Arc::new(nobody));
-    let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
-    let guarded = View { authorizations: [(name, policy)].into_iter().collect(), ..full.clone() };
-    let received = async |served: &TestServer, rules_form: u32| {
-        let mut sidecar = served.greeted(Hello { rules_form, ..Hello::default() }).await;
-        let ToSidecar::Update(update) = sidecar.next().await else { panic!("an update") };
-        let instances = update.services.iter().map(|service| service.endpoints.len()).sum::<usize>();
-        (instances, update.authorizations.map_or(0, |sent| sent.policies.len()))
-    };
-    let served = TestServer::start(Arc::new(full));
-    assert_eq!(received(&served, 0).await, (1, 0), "nothing that it could leave out");
-    served.view.send_replace(Arc::new(guarded));
-    assert_eq!(received(&served, FORM).await, (1, 1));
-    assert_eq!(received(&served, 0).await, (0, 0), "it would let in whom the policy does not");
+async fn only_a_sidecar_before_the_last_release_is_refused() {
+    let served = TestServer::start(knowing(&[1], 1));
+    served.greeted(Hello { rules_form: EARLIEST_FORM, ..Hello::default() }).await;
+
+    let mut outdated = served.connect(Hello { rules_form: EARLIEST_FORM - 1, ..Hello::default() }).await;
+    let refusal = outdated.incoming.message().await.expect_err("refused");
+    assert!(refusal.message().contains("upgrade isthmus-proxy to 0.5.0"), "{refusal}");
 }

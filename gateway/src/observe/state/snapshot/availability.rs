@@ -96,29 +96,18 @@ impl GatewaySnapshot {
         ))
     }
 
-    /// Returns a warning if only one cluster is a keeper, or a notice if an upgraded federation has not set roles yet.
-    /// Both name the command to run.
+    /// Returns a warning if only one cluster is a keeper, with the command to run.
     pub(super) fn missing_keepers(&self) -> Option<Problem> {
         let registry = &self.registry;
         let keepers = self.registry.keeper_clusters();
         let first = keepers.first()?;
         let voters = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster) == ClusterRole::Voter);
         let second = voters.min_by_key(|cluster| self.is_undialed(cluster));
-        let (severity, why, cluster) = match second.filter(|_| keepers.len() == 1) {
-            Some(second) => {
-                ("warning", format!("only {first} is a keeper, so no other cluster could take over"), second)
-            }
-            None if registry.roles().is_some() => return None,
-            None => (
-                "notice",
-                "no roles were set since the upgrade, so no further cluster gets the root's key or a vote".to_owned(),
-                *first,
-            ),
-        };
+        let cluster = second.filter(|_| keepers.len() == 1)?;
         let why = format!(
-            "{why}. An administrator changes that with: {} cluster set-role {cluster} keeper",
+            "only {first} is a keeper, so no other cluster could take over. An administrator changes that with: {} cluster set-role {cluster} keeper",
             self.administrator_command()
         );
-        Some(Problem::about("federation".to_owned(), severity, &why))
+        Some(Problem::about("federation".to_owned(), "warning", &why))
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use isthmus_api::{self as api, ExportRule, ExportRules};
-use isthmus_federation::protocol::TERMS;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::command::ExportScope;
 use isthmus_model::registry::import::{describe_conflicts, describe_protocol_conflict};
@@ -62,22 +61,6 @@ impl GatewaySnapshot {
             api::Problem::about(format!("service {name}"), "error", &reason)
         };
         forbidden.map(problem).collect()
-    }
-
-    /// Returns a problem for each export with `export-to`, while some gateway may be too old to enforce it.
-    pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
-        const WITHHELD: &str =
-            "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
-        const VISIBLE: &str = "clusters that export-to does not list are refused, but see the export until every gateway has reported version 0.4.0";
-        let registered = self.registry.exports_of(&self.config.cluster);
-        let services =
-            (!self.all_gateways_support(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
-        let listing =
-            services.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.export_to.is_some()));
-        listing.map(move |(name, _)| match registered.contains_key(name) {
-            true => api::Problem::about(format!("service {name}"), "warning", VISIBLE),
-            false => api::Problem::about(format!("service {name}"), "error", WITHHELD),
-        })
     }
 
     /// Returns a problem for each local export that conflicts with another cluster's. A protocol conflict is a warning;

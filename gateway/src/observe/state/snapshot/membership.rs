@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use isthmus_api::Problem;
-use isthmus_federation::protocol::{self, LATEST};
-use isthmus_model::health::Reach;
+use isthmus_federation::protocol::{self, EARLIEST, LATEST};
+use isthmus_model::LAST_RELEASE;
+use isthmus_model::health::{PeerHealth, Reach};
 use isthmus_model::registry::node::{NodeId, NodeRecord};
 
 use super::GatewaySnapshot;
@@ -14,11 +15,6 @@ use super::GatewaySnapshot;
 const GATEWAYS_PER_PROBLEM_MAX: usize = 20;
 
 impl GatewaySnapshot {
-    /// Whether every gateway supports this protocol version.
-    pub(crate) fn all_gateways_support(&self, protocol: u32) -> bool {
-        protocol::is_supported_by_all(protocol, &self.registry, self.status.node, &self.peers)
-    }
-
     /// Whether a gateway is down, and its cluster is allowed to be switched off.
     pub(crate) fn is_switched_off(&self, id: NodeId) -> bool {
         let may_be_off = |node: &NodeRecord| self.registry.terms_of(&node.cluster).may_be_off;
@@ -26,7 +22,7 @@ impl GatewaySnapshot {
     }
 
     pub(super) fn membership_problems(&self) -> impl Iterator<Item = Problem> {
-        [self.region_mismatch(), self.blocked_upgrade()].into_iter().flatten()
+        [self.region_mismatch(), self.refused_versions(), self.blocked_upgrade()].into_iter().flatten()
     }
 
     fn region_mismatch(&self) -> Option<Problem> {
@@ -41,13 +37,32 @@ impl GatewaySnapshot {
         Some(Problem::about("locality".to_owned(), "warning", &why))
     }
 
+    /// Whether a gateway last reported a version before the last release. The first release reports no protocol.
+    fn is_too_old(&self, id: NodeId) -> bool {
+        let has_reported = |peer: &&PeerHealth| peer.protocol > 0 || peer.heard_at.is_some();
+        self.peers.get(&id).filter(has_reported).is_some_and(|peer| peer.protocol < EARLIEST)
+    }
+
+    fn refused_versions(&self) -> Option<Problem> {
+        let refused = self.registry.members().filter(|(id, _)| self.is_too_old(**id));
+        let refused = Vec::from_iter(refused.map(|(_, node)| node).take(GATEWAYS_PER_PROBLEM_MAX));
+        if refused.is_empty() || self.is_fenced() {
+            return None;
+        }
+        let why = format!(
+            "too old to share the registry with this version: {}. Upgrade each to {LAST_RELEASE} first (docs/how-to/upgrade.md).",
+            names(&refused).join(", ")
+        );
+        Some(Problem::about("upgrade".to_owned(), "warning", &why))
+    }
+
     fn blocked_upgrade(&self) -> Option<Problem> {
         // A fenced cluster hears from no gateway, so all seem stopped, and their versions are out of date.
         if self.is_fenced() {
             return None;
         }
         let mut ids = protocol::blocking_gateways(LATEST, &self.registry, self.status.node, &self.peers);
-        ids.retain(|id| self.reach_of(*id) != Reach::Unknown);
+        ids.retain(|id| self.reach_of(*id) != Reach::Unknown && !self.is_too_old(*id));
         ids.truncate(GATEWAYS_PER_PROBLEM_MAX);
         if ids.is_empty() {
             return None;
@@ -105,7 +120,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::SystemTime;
 
-    use isthmus_model::health::{PeerHealth, PeerTable};
+    use isthmus_model::health::PeerTable;
     use isthmus_model::registry::outcome::Refusal;
 
     use super::*;
@@ -129,6 +144,18 @@ mod tests {
         assert!(stopped.ends_with(end), "{stopped}");
 
         assert_eq!(advice(Reach::Up, LATEST), None);
+    }
+
+    #[test]
+    fn gateway_before_the_last_release_is_named_even_while_it_is_off() {
+        let mut now = World::sample().state.read(SystemTime::now().into());
+        for (protocol, is_refused) in [(EARLIEST - 1, true), (EARLIEST, false), (0, false)] {
+            let peer = PeerHealth { reach: Reach::Down, protocol, ..PeerHealth::default() };
+            now.peers = Arc::new(PeerTable::unit(2, peer));
+            let reason = now.refused_versions().map(|problem| problem.reason);
+            assert_eq!(reason.is_some_and(|why| why.contains("us-west/gw-1. Upgrade each to 0.5.0")), is_refused);
+            assert_eq!(now.blocked_upgrade().is_none(), is_refused, "{protocol}");
+        }
     }
 
     #[test]

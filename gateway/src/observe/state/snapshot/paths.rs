@@ -126,9 +126,9 @@ impl GatewaySnapshot {
         });
         match format_list(relays).as_str() {
             "" => "This gateway cannot dial any relay.".to_owned(),
-            relays => format!(
-                "Its relays are {relays}. They need `east_west.relay: true`, and callers need a path to one and version 0.3.0."
-            ),
+            relays => {
+                format!("Its relays are {relays}. They need `east_west.relay: true`, and callers need a path to one.")
+            }
         }
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use isthmus_api as api;
 use isthmus_config::CatalogSource;
-use isthmus_federation::raft::protocol::STEERING;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
@@ -185,23 +184,10 @@ impl GatewaySnapshot {
             let key = ObjectKey { kind: ObjectKind::DestinationRule, namespace: rule.namespace.clone(), name: rule.name.clone() };
             Some(api::Problem::about(key.to_string(), "warning", &reason))
         });
-        let must_wait = !self.all_gateways_support(STEERING);
-        let steering = must_wait.then(|| catalog.services.iter()).into_iter().flatten();
-        let waiting =
-            steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.needs_protocol_5()));
-        let reason = "its share, priority or cluster name has no effect until every gateway has reported version 0.3.0";
-        let unsteered = self.registry.evacuated_clusters().keys().take(1).flat_map(|cluster| {
-            let why = format!("its version 0.2.0 ignores the evacuation of {cluster}: restart it with this version");
-            self.without_evacuation_support
-                .iter()
-                .map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))
-        });
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         unknown
-            .chain(unsteered)
             .chain(self.closed_standby_problems())
             .chain(is_api.then(|| headless_claims(catalog)).into_iter().flatten())
-            .chain(waiting.map(|(name, _)| api::Problem::about(format!("service {name}"), "warning", reason)))
             .collect()
     }
 }

@@ -81,9 +81,8 @@ impl HubReports {
 
         self.has_hub = reports.iter().any(|(_, heard)| heard.is_hub_client);
         self.hubs_have_no_summary = self.has_hub && offered().next().is_none();
-        // Prefer reports from current versions: earlier versions only report whether the gateway is attached to them.
-        let best = reports.iter().map(|(_, heard)| (!heard.is_outdated, heard.is_dialed)).max();
-        let before = std::mem::replace(&mut self.is_dialed, best.map(|(_, is_dialed)| is_dialed));
+        let is_dialed = reports.iter().map(|(_, heard)| heard.is_dialed).max();
+        let before = std::mem::replace(&mut self.is_dialed, is_dialed);
         before < self.is_dialed
     }
 

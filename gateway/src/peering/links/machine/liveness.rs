@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use isthmus_federation::timers::{QUIET_HEARTBEAT, ROUND_TRIPS_PER_CALL};
+use isthmus_federation::timers::ROUND_TRIPS_PER_CALL;
 use isthmus_model::health::{PeerHealth, PeerTable, ProtocolReport, WatchTerms};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::map::OrdMap;
@@ -129,9 +129,9 @@ impl StreamWatch {
         self.expected = ExpectedReport { since: now, pause: Duration::ZERO, round_trips };
     }
 
-    /// Records a report, or the answer to new terms. A peer that `is_outdated` ignores the requested interval.
-    pub(super) fn record_answer(&mut self, is_outdated: bool, now: Instant) {
-        let interval = if is_outdated { QUIET_HEARTBEAT } else { self.quiet_heartbeat };
+    /// Records a report, or the answer to new terms.
+    pub(super) fn record_answer(&mut self, now: Instant) {
+        let interval = self.quiet_heartbeat;
         if self.idle_since.is_some_and(|since| now - since >= interval * 3 / 4) {
             self.probation_left = self.probation_left.saturating_sub(1);
         }
@@ -172,6 +172,8 @@ impl StreamWatch {
 
 #[cfg(test)]
 mod tests {
+    use isthmus_federation::timers::QUIET_HEARTBEAT;
+
     use super::*;
 
     /// Returns the quiet heartbeat after two breaks, each `idle` after a report, with `heartbeats` between them.
@@ -179,10 +181,10 @@ mod tests {
         let mut now = Instant::now();
         let mut watch = StreamWatch::new(terms, QUIET_HEARTBEAT, now);
         for heartbeats in [0, heartbeats] {
-            watch.record_answer(false, now);
+            watch.record_answer(now);
             for _ in 0..heartbeats {
                 now += QUIET_HEARTBEAT;
-                watch.record_answer(false, now);
+                watch.record_answer(now);
             }
             now += idle;
             watch.record_break(now);

@@ -175,7 +175,7 @@ impl LinkedPeer {
                 false
             }
             StreamEvent::Report(health) => {
-                watch.record_answer(health.is_outdated(), now);
+                watch.record_answer(now);
                 self.heard_at = Some(now);
                 self.record_report(*health, records)
             }
@@ -185,7 +185,7 @@ impl LinkedPeer {
             }
             StreamEvent::Tuned => {
                 // Only versions that follow the requested interval accept new terms.
-                watch.record_answer(false, now);
+                watch.record_answer(now);
                 false
             }
             StreamEvent::Broken | StreamEvent::Replaced => {

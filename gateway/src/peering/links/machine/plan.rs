@@ -159,8 +159,7 @@ impl LinkMachine {
             let Some(hop) = relay.route.paths.first_dial_hop().cloned() else { continue };
             // Fast heartbeats make a relay request spare connections. So a relay that has not reported yet gets slow
             // ones: all guests may start at once.
-            let needs_fast_heartbeats =
-                seen.peers.get(&id).is_some_and(|health| health.reach == Reach::Down || health.is_outdated());
+            let needs_fast_heartbeats = seen.peers.get(&id).is_some_and(|health| health.reach == Reach::Down);
             let heartbeat = if is_idle && !needs_fast_heartbeats { QUIET_HEARTBEAT } else { ATTACHMENT_HEARTBEAT };
             attachments.insert((id, relay.address()), AttachmentTerms { hop, heartbeat });
         }
@@ -198,7 +197,7 @@ impl LinkMachine {
         for (id, terms) in &self.watched {
             let Some(health) = self.records.table.get(id).filter(|health| health.has_health_stream()) else { continue };
             let has_tried = health.links.as_ref().is_some_and(|links| links.undialable.contains(&self.own.id));
-            if terms.is_hub || health.is_outdated() || has_tried {
+            if terms.is_hub || has_tried {
                 missing.extend(self.members.get(id).map(|member| &member.cluster));
             }
         }

@@ -93,7 +93,7 @@ impl Harness {
         let own = LocalGateway {
             id: OWN,
             cluster: config.cluster.clone(),
-            settings: PathSettings::new(&config, true, config.listen.control),
+            settings: PathSettings::new(&config, config.listen.control),
             connector: GatewayConnector::new(&config).without_environment_proxy(),
         };
         let key = PrivateKey::generate().expect("a key");
@@ -106,7 +106,6 @@ impl Harness {
             relay_round_trip: Some(Duration::ZERO),
             is_dialed,
             is_hub_client: true,
-            is_outdated: false,
             summary: signed_summary(&key, 1, peer::Activity::default()),
         };
         let report = ReachabilityReport { is_relay: true, connected: OrdMap::unit(GUEST, guest), ..Default::default() };

@@ -41,7 +41,6 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
         has_flat_network: false,
-        has_portable_affinity: true,
         has_brownout_failover: true,
         has_overload_protection: true,
         health_path: None,
