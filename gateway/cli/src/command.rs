@@ -19,7 +19,7 @@ pub(crate) enum Command {
     /// Install, change or upgrade the gateways of a Kubernetes cluster
     #[command(visible_alias = "upgrade", after_help = kube::install::EXAMPLES)]
     Install(kube::install::Args),
-    /// Find problems in a Kubernetes installation or in manifests
+    /// Find problems in an installation or in manifests
     #[command(after_help = kube::check::EXAMPLES)]
     Check(kube::check::Args),
     /// Add sidecars to a manifest, where the webhook cannot do it
@@ -141,7 +141,7 @@ impl Command {
     /// Whether the command defaults to the kubeconfig's current context when `--context` is absent.
     pub(crate) fn uses_current_context(&self) -> bool {
         matches!(self, Self::Install(_) | Self::Uninstall(_) | Self::Migrate(_))
-            || matches!(self, Self::Check(args) if args.file.is_none())
+            || matches!(self, Self::Check(args) if args.file.is_none() && !args.is_on_machine)
     }
 
     /// Whether the command names or lists services or workloads, so that `-n` applies.
@@ -197,7 +197,7 @@ impl Command {
         let output = asker.output;
         match self {
             Self::Install(args) => block_on(kube::install::run(context, args)),
-            Self::Check(args) => block_on(kube::check::run(context, output, args)),
+            Self::Check(args) => block_on(kube::check::run(asker, context, args)),
             Self::Inject(args) => block_on(kube::inject::run(&asker.client, &args)),
             Self::Sample(args) => block_on(kube::sample::run(asker, context, args)),
             Self::Migrate(kube::migrate::Command::Plan) => block_on(kube::migrate::run(asker, context)),

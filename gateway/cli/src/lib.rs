@@ -257,6 +257,13 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() && isthmus_kubeconfig::is_configured() {
         cli.global.context.get_or_insert_with(|| isthmus_kubeconfig::current_context().unwrap_or_default());
     }
+    if let AnyCommand::Own(own) = &mut cli.command
+        && let Command::Check(args) = own.as_mut()
+    {
+        let has_gateway = names_gateway || Path::new(GATEWAY_DATA).exists();
+        let prefers_gateway = has_admin_flag || (has_gateway && !isthmus_kubeconfig::is_configured());
+        args.is_on_machine = cli.global.context.is_none() && prefers_gateway;
+    }
     let context = cli.global.context.clone().filter(|name| !name.is_empty()).map(CliTarget::Context);
     if let Some(target) = context.or_else(|| has_admin_flag.then(|| CliTarget::Admin(cli.global.admin.to_string()))) {
         advice::TARGET.get_or_init(|| target);

@@ -14,6 +14,7 @@ mod references;
 mod standbys;
 mod stranded;
 mod upgrade;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ use serde_json::{Value, json};
 use super::{client, current_context, installed_config, progress};
 use crate::advice::with_target_flags;
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{CliError, Output, notify, print, problem};
+use crate::{Asker, CliError, Output, notify, print, problem};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints what is wrong, and a command that helps where there is one. Exits with 1 if something is broken.
@@ -46,6 +47,8 @@ Examples:
   isthmus check --context us-east
   # Also with 1 for warnings
   isthmus check --context us-east --strict
+  # A gateway on a machine, as before an upgrade
+  isthmus check --admin unix:/var/lib/isthmus/admin.sock
   # Before the installation
   isthmus check --context us-east --pre
   # Manifests, offline
@@ -67,6 +70,9 @@ pub(crate) struct Args {
     /// Exit with 1 for warnings too
     #[arg(long)]
     strict: bool,
+    /// Whether the gateway to check runs on a machine, and not in a cluster.
+    #[arg(skip)]
+    pub(crate) is_on_machine: bool,
 }
 
 /// A fault or a warning.
@@ -86,7 +92,8 @@ fn warning_finding(what: impl Into<String>, remedy: impl Into<String>) -> CheckF
     CheckFinding { severity: ProblemSeverity::Warning, ..error_finding(what, remedy) }
 }
 
-pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(asker: &Asker, context: Option<&str>, args: Args) -> Result<(), CliError> {
+    let output = asker.output;
     let mut foreign = BTreeMap::new();
     let mut platform = None;
     let findings = match &args.file {
@@ -123,6 +130,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             findings.extend(load_balancers::check_before_installation(&client).await);
             findings
         }
+        None if args.is_on_machine => check_machine(&asker.client).await?,
         None => Installation::of(context).await?.check().await?,
     };
     if output == Output::Table && !foreign.is_empty() {
@@ -145,6 +153,33 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
         (0, _) if !args.strict => Ok(()),
         (errors, warnings) => Err(CliError::Failed(format!("{errors} errors, {warnings} warnings"))),
     }
+}
+
+async fn check_machine(gateway: &AdminClient) -> Result<Vec<CheckFinding>, CliError> {
+    let mut findings = versions::find_outdated(gateway).await?;
+    findings.extend(problems::to_findings(&problem::fetch_all(gateway, None).await?, "isthmus problem list"));
+    Ok(findings)
+}
+
+/// Fails if gateways or sidecars are known that this version would refuse.
+pub(super) async fn run_upgrade_checks(context: Option<&str>, set: &StatefulSet) -> Result<(), CliError> {
+    let mut findings =
+        Vec::from_iter(progress::gateway_image(set).and_then(|image| versions::find_outdated_image(&image)));
+    if findings.is_empty() && progress::has_ready_gateway(set) {
+        let context = context.map(str::to_owned).or_else(current_context).unwrap_or_default();
+        match versions::find_outdated(&AdminClient::new(AdminAddress::Context(context, None))).await {
+            Ok(outdated) => findings = outdated,
+            // An installation may be meant to mend the gateways that do not answer.
+            Err(error) => {
+                notify(format_args!("the versions of other gateways and of sidecars are not checked: {error}"))
+            }
+        }
+    }
+    if findings.is_empty() {
+        return Ok(());
+    }
+    let text: String = findings.iter().map(format_finding).collect();
+    Err(CliError::Failed(format!("nothing was changed:\n{text}To upgrade without them, add --force.")))
 }
 
 async fn preflight(client: &Client) -> Result<Vec<CheckFinding>, CliError> {
@@ -230,15 +265,20 @@ impl Installation {
 
     /// Checks the federation's status as a gateway reports it.
     async fn check_federation(&self) -> Result<Vec<CheckFinding>, CliError> {
+        let outdated = match versions::find_outdated(&self.gateway).await {
+            Ok(outdated) => outdated,
+            Err(error) => return Ok(vec![error_finding(error.to_string(), "")]),
+        };
         let status: Status = match self.ask("/v1/status").await {
             Ok(status) => status,
-            Err(error) => return Ok(vec![error_finding(error.to_string(), "")]),
+            Err(error) => return Ok(outdated.into_iter().chain([error_finding(error.to_string(), "")]).collect()),
         };
         let ask = |command: &str| format!("isthmus --context {} {command}", self.context);
         let mut findings = match (self.ask("/v1/ca").await, self.ask("/v1/ca/requests").await) {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
             (Err(error), _) | (_, Err(error)) => vec![error_finding(error.to_string(), ask("registry show"))],
         };
+        findings.extend(outdated);
         findings.extend(problems::to_findings(
             &problem::fetch_all(&self.gateway, Some(&self.context)).await?,
             &ask("problem list"),

@@ -88,6 +88,9 @@ pub(crate) struct Args {
     /// Print the objects and change nothing; works offline if the values set federation, cluster and locality
     #[arg(long, conflicts_with_all = ["root", "root_cert"])]
     dry_run: bool,
+    /// Upgrade although gateways or sidecars are known that this version refuses
+    #[arg(long, conflicts_with = "dry_run")]
+    force: bool,
     /// How long the gateways may take to become ready
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
     timeout: Duration,
@@ -134,7 +137,12 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     if args.dry_run {
         return print(&rendered(&values, true)?);
     }
-    let is_running = is_running(&client).await?;
+    let installed = installed_gateways(&client).await?;
+    if let Some(set) = installed.as_ref().filter(|_| !args.force) {
+        check::run_upgrade_checks(context, set).await?;
+    }
+    // A cluster with a ready gateway needs no join token.
+    let is_running = installed.as_ref().is_some_and(progress::has_ready_gateway);
     if !is_running {
         check::run_preinstall_checks(&client).await?;
     }
@@ -308,11 +316,9 @@ async fn has_istio(client: &Client) -> Result<bool, CliError> {
     Ok(webhooks.items.iter().any(|webhook| webhook.name_any().starts_with("istio-")))
 }
 
-/// Whether a gateway is already ready. Then the cluster needs no join token.
-async fn is_running(client: &Client) -> Result<bool, CliError> {
+async fn installed_gateways(client: &Client) -> Result<Option<StatefulSet>, CliError> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
-    let set = sets.get_opt(progress::GATEWAYS).await.map_err(|error| failed("cannot look for gateways", &error))?;
-    Ok(set.and_then(|set| set.status?.ready_replicas).unwrap_or(0) > 0)
+    sets.get_opt(progress::GATEWAYS).await.map_err(|error| failed("cannot look for gateways", &error))
 }
 
 /// Whether an operator created a Secret with a join token or a credential.

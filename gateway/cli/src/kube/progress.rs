@@ -68,6 +68,11 @@ pub(super) fn gateway_image(set: &StatefulSet) -> Option<String> {
     set.spec.as_ref()?.template.spec.as_ref()?.containers.first()?.image.clone()
 }
 
+/// Whether a gateway is ready.
+pub(super) fn has_ready_gateway(set: &StatefulSet) -> bool {
+    set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0) > 0
+}
+
 pub(super) fn is_complete(set: &StatefulSet) -> bool {
     let wanted = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     set.status.as_ref().is_some_and(|status| {
