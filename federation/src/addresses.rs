@@ -2,6 +2,8 @@
 //!
 //! The registry records no time of a withdrawal. Every replica measures the quarantine on its own monotonic clock, so
 //! that neither a new leader nor a wrong date changes its length.
+//!
+//! An address is released only after its service has been withdrawn for the whole quarantine without interruption.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};

@@ -3,6 +3,8 @@
 //! One budget covers the buffers of all streams, and follows the limit of the container. Each buffer holds a `Charge`.
 //! Before a stream reads or grants more, it asks `MemoryUsage` how much it may hold. The ledger measures everything
 //! else in the container, so that new work is refused before the kernel would kill the process.
+//!
+//! A proxy's own shortage of memory ejects no instance.
 
 mod cgroup;
 mod ledger;

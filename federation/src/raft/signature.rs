@@ -1,6 +1,8 @@
 //! Commands are signed by the gateway that proposes them. Each replica verifies them when it applies the log, so that a
 //! leader with modified software cannot append entries in the name of another cluster. Snapshots are not signed, but
 //! compared (`snapshot/verification.rs`).
+//!
+//! A command's user and reason have a signature of their own, so a leader cannot change them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

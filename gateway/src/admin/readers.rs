@@ -2,6 +2,9 @@
 //!
 //! [`grant`] decides about each request, before any handler runs. Behind it are only the routes of the loopback port,
 //! and three that change nothing although they take a body. `namespace_rows` removes other namespaces from an answer.
+//!
+//! A reader's rights follow from a ticket that the gateway has read from the API server, never from a webhook's
+//! request.
 
 mod namespace_rows;
 

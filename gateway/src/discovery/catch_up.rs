@@ -2,6 +2,8 @@
 //!
 //! Its first view lacks the reports of other clusters, the paths to them, and the registry's latest changes. A sidecar
 //! that took this view would forget remote instances and relays, and the Lease's holder would empty EndpointSlices.
+//!
+//! A saved catalog changes no export.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

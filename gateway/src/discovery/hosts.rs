@@ -3,6 +3,8 @@
 //! Each gateway resolves the names itself, and adds their addresses to its catalog as instances without a sidecar. The
 //! registry has no part in that, so a database's failover needs no quorum. The last answers are saved, for a gateway that
 //! starts while DNS is down. `instances` builds the catalog.
+//!
+//! Only gateways resolve these names, and data planes dial only the addresses that `AddressGuard` has passed.
 
 mod instances;
 

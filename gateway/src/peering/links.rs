@@ -12,6 +12,9 @@
 //! | `attach` | keeps this gateway attached to one relay, and dials back | attached, or an error |
 //!
 //! Raft and the other users of a gateway's channel are unaware of paths: the driver reroutes the channel under them.
+//!
+//! A gateway is down only after this gateway's own watch has failed. A hub adds only that a gateway is up, and that it
+//! relays to it.
 
 mod attach;
 mod driver;

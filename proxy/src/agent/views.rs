@@ -2,6 +2,9 @@
 //!
 //! Each stream starts with an empty view, but the data plane keeps the last one until the new stream has caught up. So
 //! the first views of a stream are held back until they cover every subscription, or until a timeout.
+//!
+//! Without a gateway, an address that is known to have a sidecar gets no plaintext. Only a gateway's report ends that
+//! knowledge; a refused port does not.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};

@@ -7,6 +7,9 @@
 //! When the kernel finds no port, the proxy therefore binds one itself. Linux lets a bound socket take over a
 //! connection in TIME_WAIT if both have `SO_REUSEADDR`, and if TCP timestamps keep old segments out of the new
 //! connection (RFC 7323 §5). It never takes over an open one.
+//!
+//! A proxy's own shortage of local ports ejects no instance. A probe or health check without a port keeps its last
+//! result.
 
 use std::collections::BTreeMap;
 use std::fs::read_to_string;

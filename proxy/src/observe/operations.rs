@@ -2,6 +2,8 @@
 //!
 //! Routes are named by the configuration. A method is named by the client, who can make up any number, so it is listed
 //! only after the server's response has shown that it exists. All other calls count as [`OTHER_OPERATIONS`].
+//!
+//! A path is never a label.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -6,6 +6,9 @@
 //! | stall | a ping or a dial is unanswered for the path's hedge delay | Unsent requests use the first destination that connects. Safe requests are hedged there, within the retry budget. |
 //! | severe stall | three times as long | The destination is ejected once another one is connected. |
 //! | failure | 8 s for a dial, 60 s for a session | Requests that have found no other destination fail. |
+//!
+//! A timeout that is derived from round trips only starts another attempt or connection, and chooses only among
+//! clusters of one priority.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -2,6 +2,8 @@
 //!
 //! Istio's roots never enter a [`TrustBundle`](crate::TrustBundle), and a peer here is only a [`WorkloadName`]: every
 //! Istio calls itself `cluster.local`, so its certificates say nothing about a cluster.
+//!
+//! They name a local workload, and only at an application's port.
 
 use std::sync::Arc;
 use std::time::SystemTime;

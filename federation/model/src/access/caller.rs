@@ -6,6 +6,8 @@
 //! | a workload's, of the federation | workload | never |
 //! | a workload's, of istiod | workload | if it has an account of Istio's ingress, in a trusted namespace |
 //! | a gateway's | gateway or ingress | if its cluster is local or trusted |
+//!
+//! Only `identify` turns a connection into the caller that policies see.
 
 use std::net::IpAddr;
 

@@ -2,6 +2,8 @@
 //!
 //! The relay reads only the server name. TLS runs between the caller and the attached cluster, so the relay cannot tell
 //! who calls: its limits are by target and source address.
+//!
+//! A connection passes one relay at most. The source address that a relay reports serves only limits and logs.
 
 mod attachment;
 mod service;

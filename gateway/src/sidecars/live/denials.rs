@@ -2,6 +2,8 @@
 //!
 //! Policies never leave their cluster, so two clusters of a service can disagree about a caller, and a failover brings
 //! that to light. A caller that all clusters deny is no problem: there the policy does its job.
+//!
+//! A denial by the mesh is no failure, and moves no call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! Failback of open calls: a connection or stream that has failed over to a standby ends when the active site is back.
 //! Otherwise a pool would write to the standby for good, while new connections write to the active site.
+//!
+//! A change of priorities is no failover, and ends no call.
 
 use std::sync::Arc;
 use std::time::Duration;
