@@ -16,11 +16,12 @@ from importlib.resources import files
 
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.common.by import By
 
 PAGES = ["", "services", "service/shop/reviews", "graph", "failovers", "certificates", "registry", "problems"]
-AXE = "const done = arguments[arguments.length - 1]; axe.run().then((found) => done(found.violations.map((one) => `${one.id}: ${one.nodes[0].html}`)));"
+AXE = "const [options, done] = arguments; axe.run({ ...options, resultTypes: ['violations'] }).then((found) => done(found.violations.map((one) => `${one.id}: ${one.nodes[0].html}`)));"
 
 # Lines that run through a box, texts that overlap, and texts that leave their box or are too small to read.
 OVERLAPS = """const wrong = new Set();
@@ -65,28 +66,38 @@ def wait(condition, seconds=300):
     return time.monotonic() - began
 
 
+def open_page(driver, address):
+    """Returns the page's text once it has loaded. Selenium's own `text` walks the whole page in a script."""
+    driver.get(address)
+    text = lambda: driver.execute_script("return document.getElementById('main').innerText")
+    wait(lambda: text() != "Loading")
+    return " ".join(text().split())
+
+
+def set_scheme(driver, scheme):
+    driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
+
+
 def look_at_pages(driver, url):
     wrong, texts = [], {}
     axe = files("axe_playwright_python").joinpath("axe.min.js").read_text()
     for width in (1280, 390):
-        for scheme in ("light", "dark"):
-            features = [{"name": "prefers-color-scheme", "value": scheme}]
-            driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
-            resize(driver, width)
-            for page in PAGES:
-                place = f"{page or 'overview'}, {width}, {scheme}"
-                driver.get(f"{url}?{place.replace(' ', '')}#/{page}")
-                wait(lambda: driver.find_element(By.ID, "main").text != "Loading")
-                texts[page] = driver.find_element(By.ID, "main").text
-                wrong += [f"{place}: {found}" for found in driver.execute_async_script(axe + AXE)]
-                if driver.execute_script("return document.documentElement.scrollWidth > innerWidth"):
-                    wrong.append(f"{place}: wider than the window")
+        resize(driver, width)
+        for page in PAGES:
+            place = f"{page or 'overview'}, {width}"
+            set_scheme(driver, "light")
+            texts[page] = open_page(driver, f"{url}?{place.replace(' ', '')}#/{page}")
+            wrong += [f"{place}, light: {found}" for found in driver.execute_async_script(axe + AXE, {})]
+            if driver.execute_script("return document.documentElement.scrollWidth > innerWidth"):
+                wrong.append(f"{place}: wider than the window")
+            # The dark scheme changes only colors.
+            set_scheme(driver, "dark")
+            colors = {"runOnly": ["color-contrast", "link-in-text-block"]}
+            wrong += [f"{place}, dark: {found}" for found in driver.execute_async_script(AXE, colors)]
     # By keyboard, every link, button and field is reached.
-    driver.get(f"{url}?keys#/")
-    wait(lambda: driver.find_element(By.ID, "main").text != "Loading")
+    open_page(driver, f"{url}?keys#/")
     driver.execute_script("addEventListener('focusin', (event) => (event.target.reached = true))")
-    for _ in range(100):
-        driver.switch_to.active_element.send_keys(Keys.TAB)
+    ActionChains(driver).send_keys(Keys.TAB * 100).perform()
     left = "return [...document.querySelectorAll('a, button, input')].filter((one) => !one.reached).length"
     if driver.execute_script(left) > 0:
         wrong.append("Tab does not reach everything")
@@ -107,7 +118,7 @@ def look_at_service(driver, url):
         resize(driver, width)
         driver.get(f"{url}?{width}#/service/shop/reviews")
         wait(lambda: driver.find_elements(By.CSS_SELECTOR, ".chart"))
-        wrong += driver.execute_async_script(axe + AXE)
+        wrong += driver.execute_async_script(axe + AXE, {})
         if driver.execute_script("return document.documentElement.scrollWidth > innerWidth"):
             wrong.append(f"wider than {width}")
     wrong += [entry["message"] for entry in driver.get_log("browser")]
@@ -160,8 +171,7 @@ def look_at_tangles(driver, url):
 def commands(driver, url):
     offered = set()
     for page in ("", "service/shop/reviews", "failovers"):
-        driver.get(f"{url}?{page}#/{page}")
-        wait(lambda: driver.find_element(By.ID, "main").text != "Loading")
+        open_page(driver, f"{url}?{page}#/{page}")
         offered |= set(driver.execute_script("return [...document.querySelectorAll('[data-copy]')].map((one) => one.dataset.copy)"))
     return sorted(offered)
 

@@ -144,8 +144,13 @@ async fn the_dashboard_shows_failures() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
+    // An instance that has never been ready would count as starting for two minutes.
+    let mut near = Workload::exported(&east, "reviews", 20).await;
+    east.sees("reviews", "us-west", 1).await;
+    east.sees("reviews", "us-east", 1).await;
+    answers_from(client.outbound(), "reviews", "us-east").await;
+    near.crash_sidecar().await;
     answers_from(client.outbound(), "reviews", "us-west").await;
-    east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::Sidecar, Offer::Exported));
     wait_until("the failover", async || east.ask(["status"]).await["ongoing"][0]["kind"] == "failover").await;
     east.write("hostile.yaml", HOSTILE);
     wait_until("the problem", async || east.ask(["problem", "list"]).await.to_string().contains("onerror")).await;
