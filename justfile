@@ -62,6 +62,7 @@ nightly-long: memory-limits
 nightly-packages: docs
     cargo test --locked --workspace --no-run
     DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build debug
+    tests/machines/occupied
     tests/machines/occupied podman
     tests/workflows/dockerfile
     tests/workflows/publish

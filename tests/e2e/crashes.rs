@@ -46,7 +46,7 @@ async fn at_every_sync(what: &str, mut operation: impl AsyncFnMut(usize) -> bool
 const GATEWAY: [&str; 3] = ["gateway", "--config", "gateway.yaml"];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs strace, a full run"]
 async fn a_gateway_that_is_killed_while_it_founds_or_joins_resumes() {
     at_every_sync("founding", async |syncs| {
         let mut cluster = Cluster::new("us-east", "found: true");
@@ -72,7 +72,7 @@ async fn a_gateway_that_is_killed_while_it_founds_or_joins_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs strace, a full run"]
 async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repeated() {
     let mut cluster = Cluster::new("us-east", "found: true");
     cluster.start(None);

@@ -50,7 +50,7 @@ struct Surface {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs 12000 open files"]
+#[ignore = "needs 12000 open files, a full run"]
 async fn hostile_handshakes_are_refused_without_affecting_valid_traffic() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let details = Workload::exported(&west, "details", 20).await;

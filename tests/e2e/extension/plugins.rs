@@ -99,7 +99,7 @@ async fn a_plugin_behaves_as_in_envoy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Rust for WebAssembly"]
+#[ignore = "needs Rust for WebAssembly, a full run"]
 async fn a_plugin_that_fails_harms_no_other_request() {
     let plugins = compiled();
     let shop = open(plugins).await;

@@ -199,7 +199,7 @@ async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes"]
+#[ignore = "needs Kubernetes, a full run"]
 async fn uninstall_cleans_up_and_the_cluster_can_rejoin_without_an_open_port() {
     let Clusters { east, west, dns, .. } = &Clusters::joined(Scope::Exclusive).await;
     // Delete the pods before uninstalling, because their sidecars need the gateways.

@@ -11,7 +11,7 @@ use super::{Clusters, Scope};
 
 /// Clients with and without a sidecar notice neither.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes"]
+#[ignore = "needs Kubernetes, a full run"]
 async fn calls_go_on_without_a_region_and_while_gateways_restart() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     let (name, address) = clusters.with_reviews().await;

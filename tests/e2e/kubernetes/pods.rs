@@ -154,7 +154,7 @@ fn deployment(name: &str, app: &str, replicas: u32, delay: &str, labels: Value) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes"]
+#[ignore = "needs Kubernetes, a full run"]
 async fn a_rolling_update_fails_no_call_from_another_cluster() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("rolling", 3, "0", json!({})).await;

@@ -85,7 +85,7 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes"]
+#[ignore = "needs Kubernetes, a full run"]
 async fn share_changes_evacuation_and_local_name_failover_fail_no_call() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
