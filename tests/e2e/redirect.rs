@@ -52,7 +52,8 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     // the gateway listening on that address had, the caller would be the gateway.
     let services = || {
         let admin = format!("unix:{}", east.path("data/admin.sock").display());
-        let listed = netns.run(crate::federation::binary(), &["--admin", &admin, "-o", "json", "services"]).ok()?;
+        let listed =
+            netns.run(crate::federation::binary(), &["--admin", &admin, "-o", "json", "service", "list"]).ok()?;
         let listed: serde_json::Value = serde_json::from_str(&listed).ok()?;
         listed["services"][0]["vip"].as_str().map(str::to_owned)
     };
