@@ -27,11 +27,15 @@ pub async fn record_roles(handle: Handle, own: NodeId, peers: watch::Receiver<Ar
         let status = handle.status().borrow().clone();
         let known = peers.borrow().clone();
 
-        let voters = status.voters.iter().filter_map(|voter| registry.nodes().get(voter));
-        let command = Command::RecordRoles { voting: voters.map(|node| node.cluster.clone()).collect() };
-        let is_readable =
-            command.protocol().is_none_or(|needed| blocking_gateways(needed, &registry, own, &known).is_empty());
-        if status.role == Role::Leader && is_readable {
+        // A voter that has been replaced is missing, until its successor has the vote.
+        let cluster_of = |voter| registry.nodes().get(voter).map(|node| node.cluster.clone());
+        let voting: Option<_> = status.voters.iter().map(cluster_of).collect();
+        let is_readable = |command: &Command| {
+            command.protocol().is_none_or(|needed| blocking_gateways(needed, &registry, own, &known).is_empty())
+        };
+        if status.role == Role::Leader
+            && let Some(command) = voting.map(|voting| Command::RecordRoles { voting }).filter(is_readable)
+        {
             match handle.propose(command).await {
                 Ok(_) => tracing::info!("recorded the clusters' roles: see `isthmus cluster list`"),
                 Err(error) => tracing::debug!(%error, "the clusters' roles are not recorded yet"),

@@ -169,7 +169,8 @@ impl RunningGateway {
         let connector = GatewayConnector::new(&config);
         let paths = PathTable::default();
         let mut member = enroll(&config, east_west.local_addr(), join, pod.as_ref(), &connector).await?;
-        let (config, connector) = direct_only::apply_defaults(config, connector, &member.data)?;
+        let direct_only::EffectiveSettings { config, connector, has_flat_network } =
+            direct_only::apply_defaults(config, connector, &member.data)?;
         let admin = retry_while_in_use(async || AdminServer::bind(&config).await).await?;
         let control_socket = config.control_socket.as_ref().map(control::bind).transpose().context("control_socket")?;
 
@@ -191,7 +192,8 @@ impl RunningGateway {
         let (peer_table, peers) = watch::channel(Arc::default());
         start_registry_tasks(&handle, member.node, (&config, &catalog, &peers), &tasks, &shutdown);
         let shut_out = watch_shut_out(standing.clone(), identity.clone());
-        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health, shut_out);
+        let inputs =
+            view_inputs((&config, has_flat_network), (&member, &handle), &catalog, &peers, &paths, health, shut_out);
         tasks.spawn(history::save_on_change(config.data_dir.clone(), inputs.history.subscribe(), shutdown.clone()));
         let view = publish::start(inputs, shutdown.clone());
 

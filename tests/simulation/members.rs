@@ -4,6 +4,7 @@
 //! Two guests are offline throughout, and one of them is fenced. At the end, every revocation must still be in effect,
 //! and every trusted gateway must write to the same registry.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ impl World {
         let registry = self.registry(host);
         let next = RootAuthority::create(&federation(), clock::now()).expect("a root");
         let root = next.digest();
-        let keepers = registry.keepers();
+        let keepers = registry.keepers(&BTreeSet::new());
         let sealed = keepers.iter().map(|id| (*id, next.seal(*id, &registry.nodes()[id].sealing_key).expect("sealed")));
         let custody = Custody::Sealed { envelopes: Envelopes(sealed.collect()) };
         self.propose_with_retries(

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
-use isthmus_federation::link::ping;
+use isthmus_federation::link;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::{Connect, DialRoute};
@@ -216,6 +216,14 @@ impl Network {
 
     async fn is_reached(&self) -> bool {
         ping(self.dialer.channel(&peer(1))).await.is_ok()
+    }
+}
+
+/// Pings a server without services, whose answer is UNIMPLEMENTED.
+async fn ping(channel: tonic::transport::Channel) -> Result<(), tonic::Status> {
+    match link::ping(channel).await {
+        Err(status) if status.code() != tonic::Code::Unimplemented => Err(status),
+        _ => Ok(()),
     }
 }
 

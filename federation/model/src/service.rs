@@ -351,7 +351,7 @@ impl Export {
         self.settings.as_ref()?.export_to.as_deref()
     }
 
-    /// Whether any setting requires protocol version 5.
+    /// Whether it has a share, a priority, or names of its cluster or instances.
     #[must_use]
     pub fn steers(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.steers())

@@ -68,14 +68,13 @@ impl ScheduledTask {
     }
 }
 
-/// Returns the tasks of `keeper`.
-fn keeper_tasks(registry: &Registry, keeper: NodeId) -> Vec<KeeperTask> {
+/// Returns the tasks of `keeper`, given the current voters.
+fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<KeeperTask> {
     let Some(trust) = registry.trust() else { return Vec::new() };
     // Computed lazily, because it scans all members and only keepers need the result.
-    let keepers = LazyCell::new(|| registry.keepers());
+    let keepers = LazyCell::new(|| registry.keepers(voters));
     let mut tasks = Vec::new();
-    // Until roles are recorded, gateways of the last release choose other keepers, and would undo each reseal.
-    for root in trust.roots().iter().filter(|_| registry.roles().is_some()) {
+    for root in trust.roots() {
         let Custody::Sealed { envelopes } = &root.custody else { continue };
         let kept = envelopes.0.contains_key(&keeper);
         if kept && !keepers.is_empty() && !envelopes.0.keys().eq(&*keepers) {
@@ -148,22 +147,22 @@ impl RootKeyKeeper {
         Ok(Command::Issue { node: id, authority_key: *authority_key, certificates })
     }
 
-    /// Performs tasks until shutdown. `is_leader` returns whether this replica leads.
+    /// Performs tasks until shutdown. `leadership` returns whether this replica leads, and the voters.
     pub(crate) async fn run(
         self,
-        is_leader: impl Fn() -> bool + Send,
+        leadership: impl Fn() -> (bool, BTreeSet<NodeId>) + Send,
         mut registry: watch::Receiver<Arc<Registry>>,
         shutdown: CancellationToken,
     ) {
         let mut seen: Vec<ScheduledTask> = Vec::new();
         loop {
             let current = registry.borrow_and_update().clone();
-            let leads = is_leader();
+            let (leads, voters) = leadership();
             let known = |task: KeeperTask| match seen.iter().find(|seen| seen.task == task) {
                 Some(seen) => seen.clone(),
                 None => ScheduledTask { task, since: Instant::now(), not_before: Instant::now() },
             };
-            seen = keeper_tasks(&current, self.node).into_iter().map(known).collect();
+            seen = keeper_tasks(&current, self.node, &voters).into_iter().map(known).collect();
             for seen in seen.iter_mut().filter(|seen| seen.is_due(leads)) {
                 let Err(error) = self.run_task(&current, &seen.task).await else {
                     // The registry has changed, so the remaining tasks must be recomputed.
@@ -185,7 +184,7 @@ impl RootKeyKeeper {
 mod tests {
     use isthmus_model::fixture::{self, FOUNDER, ROOT};
     use isthmus_model::registry::command::RegistryEntry;
-    use isthmus_model::registry::token::{ClusterRole, TokenId};
+    use isthmus_model::registry::token::TokenId;
     use isthmus_model::value::time::UnixMillis;
 
     use super::*;
@@ -203,10 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn keeper_signs_for_new_gateways_and_reseals_to_certified_keepers() {
+    fn keeper_signs_for_new_gateways_and_reseals_to_certified_voters() {
         let mut registry = founded();
-        let gateways = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
-        assert_eq!(keeper_tasks(&registry, FOUNDER), []);
+        let voters = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), []);
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[])), [], "no voters are known yet");
         let id = TokenId::from_random([1; 8]);
         let secret_hash = Digest([0; 32]);
         let grant = fixture::join("us-west");
@@ -219,20 +219,19 @@ mod tests {
         let newcomer = fixture::introduction("us-west", "gw-1", "r2", 2);
         apply(&mut registry, Command::RedeemToken { id, secret_hash, newcomer, from: None });
         let sign = KeeperTask::Sign { node: 2, authority_key: fixture::requests(2).authority_key };
-        assert_eq!(keeper_tasks(&registry, FOUNDER), [sign], "not sealed to one that is not certified");
-        assert_eq!(keeper_tasks(&registry, 2), [], "it does not keep the root");
-        apply(&mut registry, fixture::issue(2, 2, ROOT));
-        let reseal = |to: &[NodeId]| KeeperTask::Reseal { root: Digest([ROOT; 32]), keepers: gateways(to) };
-        assert_eq!(keeper_tasks(&registry, FOUNDER), [], "it is no keeper");
-        apply(
-            &mut registry,
-            Command::SetRole { cluster: "us-west".parse().expect("valid"), role: ClusterRole::Keeper },
+        assert_eq!(
+            keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])),
+            [sign],
+            "not sealed to one that is not certified"
         );
-        assert_eq!(keeper_tasks(&registry, FOUNDER), [reseal(&[1, 2])]);
+        assert_eq!(keeper_tasks(&registry, 2, &voters(&[1])), [], "it does not keep the root");
+        apply(&mut registry, fixture::issue(2, 2, ROOT));
+        let reseal = |to: &[NodeId]| KeeperTask::Reseal { root: Digest([ROOT; 32]), keepers: voters(to) };
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])), [reseal(&[1, 2])]);
         let keepers = |name: &str| Command::SetKeepers { clusters: [name.parse().expect("valid")].into() };
         apply(&mut registry, keepers("us-east"));
-        assert_eq!(keeper_tasks(&registry, FOUNDER), [], "the other one was not named");
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])), [], "the other one was not named");
         apply(&mut registry, keepers("us-west"));
-        assert_eq!(keeper_tasks(&registry, FOUNDER), [reseal(&[2])]);
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), [reseal(&[2])], "also if it does not vote");
     }
 }

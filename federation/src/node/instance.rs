@@ -181,8 +181,11 @@ impl RaftInstance {
             proposer: self.proposer.clone(),
         };
         let metrics = self.raft().metrics();
-        let is_leader = move || metrics.borrow().state.is_leader();
-        self.spawn(keeper.run(is_leader, context.registry.subscribe(), self.stop.clone()));
+        let leadership = move || {
+            let metrics = metrics.borrow().clone();
+            (metrics.state.is_leader(), metrics.membership_config.membership().voter_ids().collect())
+        };
+        self.spawn(keeper.run(leadership, context.registry.subscribe(), self.stop.clone()));
         if let Some(founding) = founding {
             self.spawn(records::propose_founding(context.clone(), self.proposer.clone(), founding));
         }

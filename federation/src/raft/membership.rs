@@ -157,6 +157,8 @@ impl MembershipView {
 struct VoterEligibility<'a> {
     clusters: BTreeSet<&'a ClusterName>,
     administrators: BTreeSet<&'a ClusterName>,
+    /// The clusters that a change of the voters must not leave out.
+    required_clusters: BTreeSet<&'a ClusterName>,
     /// The clusters that administrators named to keep the root key.
     keepers: Option<&'a BTreeSet<ClusterName>>,
     voters_max: usize,
@@ -170,6 +172,7 @@ impl<'a> VoterEligibility<'a> {
         Self {
             administrators: clusters.iter().copied().filter(|cluster| registry.is_administrator(cluster)).collect(),
             clusters,
+            required_clusters: registry.required_voting_clusters(&voting),
             keepers: registry.trust().and_then(Trust::keepers),
             voters_max,
         }
@@ -212,7 +215,11 @@ fn next_step(
         electorate.clusters.contains(&member.cluster) && !view.departing.contains(id)
     };
     let wanted = wanted_voters(members.iter().filter(may_vote).map(candidate).collect(), electorate, view);
-    if !wanted.is_empty() && (wanted != view.voters || view.joint) {
+    let has_vote = |cluster: &&ClusterName| {
+        wanted.iter().any(|id| members.get(id).is_some_and(|voter| voter.cluster == **cluster))
+    };
+    let keeps_required = !view.departing.is_empty() || electorate.required_clusters.iter().all(has_vote);
+    if !wanted.is_empty() && keeps_required && (wanted != view.voters || view.joint) {
         return Some(MembershipStep::SetVoters(wanted));
     }
     let gone = view.nodes.keys().find(|id| !members.contains_key(id) && !view.voters.contains(id));

@@ -234,19 +234,17 @@ mod tests {
 
     #[test]
     fn negotiation_picks_latest_common_protocol_or_names_the_outdated_gateway() {
-        let own = spoken(3, 4);
-        for (theirs, common) in
-            [((2, 3), Some(3)), ((3, 3), Some(3)), ((3, 4), Some(4)), ((4, 5), Some(4)), ((1, 9), Some(4))]
-        {
-            assert_eq!(own.latest_common_version(&spoken(theirs.0, theirs.1)), common, "{theirs:?}");
+        let own = spoken(7, 8);
+        for (theirs, common) in [((3, 7), 7), ((7, 7), 7), ((7, 8), 8), ((8, 9), 8), ((1, 20), 8)] {
+            assert_eq!(own.latest_common_version(&spoken(theirs.0, theirs.1)), Some(common), "{theirs:?}");
         }
-        let old = negotiate(&own, "us-east/gw-1", &spoken(2, 2), "us-west/gw-1").expect_err("too old");
-        let expected = "us-east/gw-1 (isthmus 9.9.9) speaks protocols 3 to 4, us-west/gw-1 (isthmus 9.9.9) speaks protocol 2: \
+        let old = negotiate(&own, "us-east/gw-1", &spoken(6, 6), "us-west/gw-1").expect_err("too old");
+        let expected = "us-east/gw-1 (isthmus 9.9.9) speaks protocols 7 to 8, us-west/gw-1 (isthmus 9.9.9) speaks protocol 6: \
                         upgrade us-west/gw-1 to 0.5.0 first";
         assert_eq!(old.to_string(), expected);
-        let new = negotiate(&own, "us-east/gw-1", &spoken(5, 6), "us-west/gw-1").expect_err("too new");
-        assert!(new.to_string().ends_with("speaks protocols 5 to 6: upgrade us-east/gw-1"), "{new}");
-        assert_eq!(own.latest_common_version(&spoken(4, 3)), None, "a range that is none");
+        let new = negotiate(&own, "us-east/gw-1", &spoken(9, 10), "us-west/gw-1").expect_err("too new");
+        assert!(new.to_string().ends_with("speaks protocols 9 to 10: upgrade us-east/gw-1"), "{new}");
+        assert_eq!(own.latest_common_version(&spoken(8, 7)), None, "a range that is none");
     }
 
     #[test]

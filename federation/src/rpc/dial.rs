@@ -173,13 +173,6 @@ impl Dialer {
         }
     }
 
-    /// Whether the channels to `peer` use a reverse connection, which the peer has opened to this gateway or to a
-    /// relay.
-    #[must_use]
-    pub fn is_relayed(&self, peer: &PeerAddress) -> bool {
-        self.route_of(peer).borrow().as_ref().is_some_and(|route| route.is_relayed)
-    }
-
     /// Returns a new, uncached link to `peer` that always uses `route`.
     #[must_use]
     pub fn link_with_route(&self, peer: &PeerAddress, route: DialRoute) -> PeerLink {

@@ -10,7 +10,7 @@
 //! empty with each stream, and a stream that exceeds the bounds here is ended.
 //!
 //! Authorization policies arrive in the same message as the services at that address, so a workload is never
-//! unprotected while it waits for them. A sidecar too old to understand them gets no instance at its address instead.
+//! unprotected while it waits for them.
 //!
 //! Remote backends refer to their cluster by name, and the receiver links them to its own list of clusters. When a
 //! gateway goes down, only that list is sent again, not the services.

@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Proxies {
     /// The sidecars, sorted by workload and address.
     pub proxies: Vec<Proxy>,
-    /// The cluster's gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier
-    /// version.
+    /// The cluster's gateways that did not report, as `cluster/gateway`.
     #[serde(default)]
     pub silent_gateways: Vec<String>,
 }

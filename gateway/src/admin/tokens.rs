@@ -127,7 +127,8 @@ fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Resul
             invitation.role = None;
             Ok(Some(present))
         }
-        (None, None) if registry.roles().is_none() => Ok(None),
+        // The role is stated, because the roles may be recorded before this token is.
+        (None, None) if registry.roles().is_none() => Ok(Some(*invitation.role.insert(ClusterRole::Guest))),
         (None, Some(_)) if registry.roles().is_none() => {
             refuse("the registry has no roles until all gateways are upgraded: see `isthmus problem list`")
         }

@@ -11,19 +11,26 @@ use isthmus_model::links::paths::SidecarPath;
 
 use crate::peering::paths::GatewayConnector;
 
-/// Fills in the settings that the operator has left out, if `data` is direct only.
+/// The settings with which a gateway runs.
+pub(super) struct EffectiveSettings {
+    pub(super) config: Arc<GatewayConfig>,
+    pub(super) connector: GatewayConnector,
+    /// Not written into `config`, where it would count as the operator's word that the pods' addresses can be reached.
+    pub(super) has_flat_network: bool,
+}
+
+/// Fills in the settings that the operator has left out.
 pub(super) fn apply_defaults(
     mut config: Arc<GatewayConfig>,
-    connector: GatewayConnector,
+    mut connector: GatewayConnector,
     data: &DataDir,
-) -> Result<(Arc<GatewayConfig>, GatewayConnector), DataDirError> {
-    if !data.is_direct_only()? {
-        return Ok((config, connector));
+) -> Result<EffectiveSettings, DataDirError> {
+    let is_direct_only = data.is_direct_only()?;
+    if is_direct_only {
+        let east_west = &mut Arc::make_mut(&mut config).east_west;
+        east_west.relayed.get_or_insert(false);
+        east_west.sidecars.get_or_insert(SidecarPath::Direct);
+        connector = connector.without_environment_proxy();
     }
-
-    let settings = Arc::make_mut(&mut config);
-    settings.east_west.relayed.get_or_insert(false);
-    settings.east_west.sidecars.get_or_insert(SidecarPath::Direct);
-    settings.flat_network.get_or_insert(true);
-    Ok((config, connector.without_environment_proxy()))
+    Ok(EffectiveSettings { has_flat_network: config.flat_network.unwrap_or(is_direct_only), config, connector })
 }

@@ -110,7 +110,7 @@ fn why_shut_out(status: &IdentityStatus) -> Option<ShutOut> {
 
 /// Collects the inputs of the view.
 pub(super) fn view_inputs(
-    config: &GatewayConfig,
+    (config, has_flat_network): (&GatewayConfig, bool),
     (member, handle): (&EnrolledGateway, &Handle),
     catalog: &SharedWatch<LocalCatalog>,
     peers: &SharedWatch<PeerTable>,
@@ -124,7 +124,7 @@ pub(super) fn view_inputs(
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         health_path: config.ingress.as_ref().and_then(|ingress| ingress.health_path.clone()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
-        has_flat_network: config.flat_network.unwrap_or(false),
+        has_flat_network,
         has_brownout_failover: config.brownout_failover,
         has_overload_protection: config.overload_protection,
         residency: config.data_residency.clone(),

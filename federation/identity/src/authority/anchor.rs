@@ -22,7 +22,6 @@ pub const ROOT_VALIDITY_LEFT_MIN: Duration = INTERMEDIATE_LIFETIME.saturating_mu
 pub struct RootCertificate {
     der: Vec<u8>,
     key: Digest,
-    is_p384: bool,
 }
 
 impl RootCertificate {
@@ -33,16 +32,16 @@ impl RootCertificate {
     /// [`IdentityError::Certificate`] with the first check that failed.
     pub fn new(der: Vec<u8>, federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
-        let (key, is_p384) = {
+        let key = {
             let parsed = certificate::parse(&der).map_err(flawed)?;
             certificate::check_root(&parsed).map_err(flawed)?;
             if let Some(other) = made_for(&parsed).filter(|made_for| made_for != federation) {
                 return Err(flawed(&format!("it was made for the federation {other}")));
             }
             check_validity(ValidityPeriod::of(&parsed), now).map_err(|reason| flawed(&reason))?;
-            (certificate::key_digest(&parsed), !certificate::has_p256_key(&parsed))
+            certificate::key_digest(&parsed)
         };
-        Ok(Self { der, key, is_p384 })
+        Ok(Self { der, key })
     }
 
     /// Reads the first certificate of a PEM file, and checks it.
@@ -57,12 +56,6 @@ impl RootCertificate {
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
-    }
-
-    /// Whether its key is on P-384, which only an external signer can sign with.
-    #[must_use]
-    pub fn is_p384(&self) -> bool {
-        self.is_p384
     }
 
     /// SHA-256 of its key (SPKI).
@@ -134,7 +127,7 @@ mod tests {
         refused(authority(&key, now - DAY, until, mute), now, "does not include signing certificates");
         let longer = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).expect("made");
         let longer = RootCertificate::new(authority(&longer, now - DAY, until, |_| {}), &federation_domain(), now);
-        assert!(longer.expect("accepted").is_p384() && !good.is_p384());
+        longer.expect("accepted");
         let edwards = KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("made");
         refused(authority(&edwards, now - DAY, until, |_| {}), now, "not ECDSA on P-256");
         refused(vec![0x30, 0], now, "not X.509");

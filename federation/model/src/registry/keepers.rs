@@ -16,7 +16,10 @@ impl Registry {
     /// Returns the gateways to seal a root's key to: the gateways of the keeper clusters. If there are too many, each
     /// cluster's oldest gateway is chosen first.
     #[must_use]
-    pub fn keepers(&self) -> BTreeSet<NodeId> {
+    pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        if self.roles().is_none() {
+            return self.keepers_without_roles(voters);
+        }
         let allowed = self.members().filter(|(_, node)| self.role_of(&node.cluster) == ClusterRole::Keeper);
         let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
         let ranked =

@@ -7,22 +7,41 @@ use std::collections::BTreeSet;
 use super::Registry;
 use super::audit::AuditEvent;
 use super::command::{CarriedChange, Command};
+use super::node::NodeId;
 use super::outcome::Outcome;
 use super::terms::MembershipTerms;
 use super::token::ClusterRole::{self, Untrusted};
 use super::token::{Grant, Token};
-use super::trust::Trust;
+use super::trust::{Custody, ENVELOPES_MAX, Trust};
 use crate::name::{ClusterName, ServiceName};
 use crate::value::time::UnixMillis;
 
 // Registries without roles
 
 impl Registry {
-    /// Whether gateways of `cluster` may vote. Until roles are recorded, only keepers gain a vote.
+    /// Whether gateways of `cluster` may vote. Until roles are recorded, no cluster gains a vote.
     #[must_use]
     pub fn may_vote(&self, cluster: &ClusterName, voting: &BTreeSet<&ClusterName>) -> bool {
-        let role = self.role_of(cluster);
-        role.may_vote() && (self.roles().is_some() || role == ClusterRole::Keeper || voting.contains(cluster))
+        self.role_of(cluster).may_vote() && (self.roles().is_some() || voting.contains(cluster))
+    }
+
+    /// Returns the members that must stay among the `voting` clusters. Until roles are recorded, a vote that a cluster
+    /// lost, as while its gateway is replaced, would never return.
+    #[must_use]
+    pub fn required_voting_clusters(&self, voting: &BTreeSet<&ClusterName>) -> BTreeSet<&ClusterName> {
+        let members = self.nodes.values().map(|node| &node.cluster);
+        members.filter(|cluster| self.roles().is_none() && voting.contains(cluster)).collect()
+    }
+
+    /// Returns the gateways to seal a root's key to until roles are recorded: the voters, or those of the named keepers.
+    /// The last release chooses the same, and would undo any other choice.
+    pub(super) fn keepers_without_roles(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let named = self.trust().and_then(Trust::keepers);
+        let allowed = self.members().filter(|(_, node)| named.is_none_or(|named| named.contains(&node.cluster)));
+        let (voting, others): (Vec<NodeId>, Vec<NodeId>) =
+            allowed.map(|(id, _)| *id).partition(|id| voters.contains(id));
+        let others = others.into_iter().filter(|_| named.is_some());
+        voting.into_iter().chain(others).take(ENVELOPES_MAX).collect()
     }
 
     pub(super) fn unrecorded_role(&self, cluster: &ClusterName) -> ClusterRole {
@@ -59,8 +78,11 @@ impl Registry {
         }
         self.enable_roles();
 
+        // Under an offline root, every administrator counts as a keeper, although it has no key. One keeper must stay.
+        let is_offline = self.trust().is_some_and(|trust| trust.issuer().custody == Custody::Offline);
+        let demotes_keepers = is_offline && self.keeper_clusters().into_iter().any(|keeper| voting.contains(keeper));
         for (cluster, role) in self.roles().cloned().unwrap_or_default() {
-            if role == ClusterRole::Voter && !voting.contains(&cluster) {
+            if !voting.contains(&cluster) && (role == ClusterRole::Voter || demotes_keepers) {
                 self.record_role(&cluster, Some(ClusterRole::Guest));
                 self.record_audit_event(at, origin, AuditEvent::RoleSet { cluster, role: ClusterRole::Guest });
             }

@@ -240,7 +240,11 @@ mod tests {
             "the replacement is not eligible"
         );
         assert_eq!(plan_of(&with(false, candidate(2, "r2", false, true))), [1, 3, 4], "its cluster's other gateway");
-        assert_eq!(plan_of(&with(false, candidate(1, "r1", false, true))), [1, 2, 3], "at most one voter per cluster");
+        assert_eq!(
+            plan_of(&with(false, candidate(1, "r1", false, true))),
+            [1, 3, 4],
+            "a sibling, if there is no other"
+        );
     }
 
     #[test]
@@ -281,13 +285,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn next_voter_set_has_odd_size_and_distinct_clusters(candidates in any_candidates(), voters_max in 1..9_usize) {
+        fn next_voter_set_has_odd_size_and_siblings_only_up_to_three(candidates in any_candidates(), voters_max in 1..9_usize) {
             let eligible = candidates.values().any(|one| one.eligible || one.is_voter);
             let voters = next_voters(&candidates, voters_max);
             prop_assert_eq!(voters.is_empty(), !eligible);
             prop_assert!(voters.is_empty() || voters.len() % 2 == 1);
             prop_assert!(voters.len() <= voters_max);
-            prop_assert_eq!(clusters_of(&voters, &candidates).len(), voters.len());
+            prop_assert!(voters.len() <= VOTERS_MIN || clusters_of(&voters, &candidates).len() == voters.len());
             for id in voters.difference(&voters_of(&candidates)) {
                 prop_assert!(candidates[id].eligible, "a new voter must be eligible");
             }

@@ -190,7 +190,7 @@ impl ExportedOptions {
             + texts.chain(names).chain(self.export_to.as_deref().map(ExportTo::estimated_size)).sum::<usize>()
     }
 
-    /// Whether any setting requires protocol version 5.
+    /// Whether it has a share, a priority, or names of its cluster or instances.
     #[must_use]
     pub fn steers(&self) -> bool {
         self.claim.is_some() || self.has_cluster_name || !self.instances.is_empty()

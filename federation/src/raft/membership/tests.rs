@@ -34,7 +34,7 @@ fn next_step_of(members: &BTreeMap<NodeId, NodeRecord>, view: &MembershipView) -
 fn all_eligible(members: &BTreeMap<NodeId, NodeRecord>, voters_max: usize) -> VoterEligibility<'_> {
     let clusters = members.values().map(|node| &node.cluster).collect();
     let administrators = members.values().take(1).map(|node| &node.cluster).collect();
-    VoterEligibility { clusters, administrators, keepers: None, voters_max }
+    VoterEligibility { clusters, administrators, required_clusters: BTreeSet::new(), keepers: None, voters_max }
 }
 
 #[test]
@@ -192,11 +192,18 @@ fn next_step_without_roles(
 }
 
 #[test]
-fn no_cluster_gains_a_vote_before_roles_are_recorded() {
+fn no_cluster_gains_or_loses_a_vote_before_roles_are_recorded() {
     assert_eq!(next_step_without_roles(&[1, 1, 2, 2, 3], &[1], |_, _| ()), None);
     assert_eq!(
         next_step_without_roles(&[1, 1, 1, 2], &[1], |_, _| ()),
         Some(MembershipStep::SetVoters([1, 2, 3].into()))
     );
-    assert_eq!(next_step_without_roles(&[1, 2, 3, 4], &[1, 2, 3], |_, view| _ = view.silent.insert(3)), None);
+    assert_eq!(next_step_without_roles(&[1, 2, 3, 1], &[1, 2, 3], |_, view| _ = view.silent.insert(3)), None);
+    let is_replaced = |is_in_step: bool| {
+        next_step_without_roles(&[1, 2, 3, 3], &[1, 2, 3], |members, view| {
+            members.remove(&3);
+            view.in_step.retain(|id| is_in_step || *id != 4);
+        })
+    };
+    assert_eq!([is_replaced(false), is_replaced(true)], [None, Some(MembershipStep::SetVoters([1, 2, 4].into()))]);
 }

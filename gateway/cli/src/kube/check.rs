@@ -175,11 +175,14 @@ pub(super) async fn run_upgrade_checks(context: Option<&str>, set: &StatefulSet)
             }
         }
     }
-    if findings.is_empty() {
-        return Ok(());
-    }
     let text: String = findings.iter().map(format_finding).collect();
-    Err(CliError::Failed(format!("nothing was changed:\n{text}To upgrade without them, add --force.")))
+    if findings.iter().any(|finding| finding.severity == ProblemSeverity::Error) {
+        return Err(CliError::Failed(format!("nothing was changed:\n{text}To upgrade without them, add --force.")));
+    }
+    if !text.is_empty() {
+        notify(text.trim_end());
+    }
+    Ok(())
 }
 
 async fn preflight(client: &Client) -> Result<Vec<CheckFinding>, CliError> {

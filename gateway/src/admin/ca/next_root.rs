@@ -32,7 +32,7 @@ impl GatewaySnapshot {
 
     /// Returns the gateways to which a root's key must be sealed.
     fn keeper_gateways(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
-        let keepers = self.registry.keepers();
+        let keepers = self.registry.keepers(&self.status.voters.iter().copied().collect());
         self.registry.members().filter(move |(id, _)| keepers.contains(id))
     }
 

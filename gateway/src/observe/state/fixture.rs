@@ -178,6 +178,7 @@ fn peers() -> PeerTable {
     let capacity = Capacity { ready: 3, total: 4 };
     let west = PeerHealth {
         reach: Reach::Up,
+        protocol: isthmus_federation::protocol::LATEST,
         heard_at: Some(SystemTime::now().into()),
         services: OrdMap::unit("shop/reviews".parse().expect("valid"), capacity),
         ..PeerHealth::default()

@@ -192,7 +192,7 @@ impl Traffic for TrafficService {
     }
 }
 
-/// The other gateways' answers, and the names of gateways that are unreachable or too old to answer.
+/// The other gateways' answers, and the names of gateways that are unreachable.
 pub struct PeerResponses<T> {
     /// The entries of all answers.
     pub entries: Vec<T>,

@@ -265,7 +265,7 @@ mod tests {
     fn stream_remains_a_request_under_a_stated_limit_or_without_room_for_a_connection() {
         let usual = CircuitBreaker::default;
         assert!(remains_request(101, "", &CircuitBreaker { is_requests_stated: true, ..usual() }));
-        assert!(remains_request(101, "", &CircuitBreaker { requests: 100, ..usual() }), "from an earlier gateway");
+        assert!(remains_request(101, "", &CircuitBreaker { requests: 100, ..usual() }), "from a saved catalog");
         assert!(remains_request(101, "", &CircuitBreaker { connections: 0, ..usual() }));
     }
 

@@ -35,3 +35,18 @@ fn roles_that_an_administrator_has_set_are_not_converted() {
     fed.leaves_as_is("us-east", record_roles(&["us-east"]));
     assert_eq!(fed.registry.role_of(&cluster("us-west")), Voter);
 }
+
+#[test]
+fn under_an_offline_root_only_a_voting_administrator_stays_a_keeper() {
+    let mut fed = Federated { registry: Registry::default(), now: 1 };
+    let mut founding = found_by(introduction("us-east", 1));
+    if let Command::Found { root, .. } = &mut founding {
+        root.custody = trust::Custody::Offline;
+    }
+    fed.apply("us-east", founding).expect("founded");
+    fed.joins(1, "us-west", 2);
+    fed.changes("us-east", Command::SetAdministrator { cluster: cluster("us-west"), administrator: true });
+
+    fed.changes("us-east", record_roles(&["us-east"]));
+    assert_eq!(["us-east", "us-west"].map(|name| fed.registry.role_of(&cluster(name))), [Keeper, Guest]);
+}

@@ -172,7 +172,10 @@ fn each_role_is_allowed_exactly_the_actions_in_the_permission_matrix() {
             .any(|(_, deed, _)| matches!(deed, MemberAction::Proposes(command) if serde_json::json!(command)["kind"] == **kind))
     };
     let missing: Vec<&str> = all.split('`').skip(3).step_by(2).filter(|kind| !has_row(kind)).collect();
-    assert_eq!(missing, ["found", "require_signatures", "release_addresses", "deny_retired", "forget_expired_keys"]);
+    assert_eq!(
+        missing,
+        ["found", "require_signatures", "release_addresses", "deny_retired", "forget_expired_keys", "record_roles"]
+    );
 }
 
 fn allow_export(namespace: &str) -> Command {
@@ -190,7 +193,7 @@ fn with_member(role: ClusterRole, is_named: bool) -> Federated {
         fed.apply("us-east", redeem(3, fixture::introduction("m", &format!("gw-{key}"), "r1", key))).expect("admitted");
         fed.changes("us-east", issue(key.into(), key, ROOT));
     }
-    let envelopes = fixture::envelopes(fed.registry.keepers());
+    let envelopes = fixture::envelopes(fed.registry.keepers(&BTreeSet::new()));
     for command in [
         Command::Reseal { root: Digest([ROOT; 32]), envelopes },
         allow_export("given"),

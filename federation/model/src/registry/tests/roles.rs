@@ -35,11 +35,11 @@ fn root_key_is_sealed_to_all_keeper_gateways_but_not_to_other_voters() {
     let mut fed = Federated::with_two_keepers();
     let voter = fed.join_gateway("us-east", "eu", 3, Voter);
     let sibling = fed.join_gateway("us-east", "us-west", 4, Keeper);
-    assert_eq!(fed.registry.keepers(), [1, 2, sibling].into());
+    assert_eq!(fed.registry.keepers(&[1, voter].into()), [1, 2, sibling].into());
     let reseal = Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, voter]) };
     fed.refuses("us-east", reseal, Refusal::NotKeeper { origin: cluster("eu") });
     fed.changes("us-east", Command::SetKeepers { clusters: [cluster("us-east"), cluster("eu")].into() });
-    assert_eq!(fed.registry.keepers(), [1, voter].into(), "the named keepers decide");
+    assert_eq!(fed.registry.keepers(&[1].into()), [1, voter].into(), "the named keepers decide");
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn every_keeper_gets_the_root_key_even_if_one_has_many_gateways() {
     let mut fed = Federated::with_two_keepers();
     (10..30).for_each(|key| _ = fed.join_gateway("us-east", "us-east", key, Keeper));
     let last = fed.join_gateway("us-east", "eu", 3, Keeper);
-    assert!(fed.registry.keepers().is_superset(&[1, 2, last].into()));
+    assert!(fed.registry.keepers(&[1].into()).is_superset(&[1, 2, last].into()));
 }
 
 #[test]

@@ -5,20 +5,21 @@ use super::*;
 #[test]
 fn administrators_name_the_keepers_of_the_roots_key() {
     let mut fed = Federated::of_two();
+    let voters = |ids: [NodeId; 2]| ids.into_iter().collect();
     let named = |names: &[&str]| Command::SetKeepers { clusters: names.iter().map(|name| cluster(name)).collect() };
     let sealed =
         |to: &[NodeId]| Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes(to.iter().copied()) };
-    assert_eq!(fed.registry.keepers(), [1].into(), "by default, the keepers by role");
+    assert_eq!(fed.registry.keepers(&voters([1, 2])), voters([1, 2]), "by default, the voters");
     fed.refuses("us-west", named(&["us-west"]), Refusal::NotAdministrator { origin: cluster("us-west") });
     fed.refuses("us-east", named(&["eu-north"]), Refusal::ClusterUnknown { cluster: cluster("eu-north") });
     fed.leaves_as_is("us-east", named(&[]));
     fed.changes("us-east", named(&["us-east"]));
     fed.leaves_as_is("us-east", named(&["us-east"]));
-    assert_eq!(fed.registry.keepers(), [1].into());
+    assert_eq!(fed.registry.keepers(&voters([1, 2])), [1].into());
     fed.refuses("us-east", sealed(&[1, 2]), Refusal::NotKeeper { origin: cluster("us-west") });
     fed.changes("us-east", named(&["us-east", "us-west"]));
     fed.changes("us-east", sealed(&[1, 2]));
-    assert_eq!(fed.registry.keepers(), [1, 2].into());
+    assert_eq!(fed.registry.keepers(&voters([1, 1])), [1, 2].into(), "also if one does not vote");
     let fence = || Command::Fence { cluster: cluster("us-west"), why: "because".to_owned() };
     fed.changes("us-east", named(&["us-west"]));
     fed.refuses("us-east", fence(), Refusal::LastKeeper { cluster: cluster("us-west") });

@@ -184,7 +184,6 @@ impl LinkedPeer {
                 false
             }
             StreamEvent::Tuned => {
-                // Only versions that follow the requested interval accept new terms.
                 watch.record_answer(now);
                 false
             }
