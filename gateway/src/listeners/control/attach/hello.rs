@@ -22,18 +22,15 @@ pub(super) async fn authenticate_client(
     source: Option<IpAddr>,
 ) -> Result<(WorkloadName, SidecarCredential), Status> {
     let stranger = matches!(presented, PresentedCredential::User(uid) if !inputs.users.contains_key(&uid));
-    let authenticated = if hello.rules_form < EARLIEST_FORM {
-        // It would ignore the rules that it does not know, and admit more than they allow.
-        Err(Status::failed_precondition(format!(
-            "this sidecar is too old: upgrade isthmus-proxy to {LAST_RELEASE} or later"
-        )))
-    } else if hello.service_account_token.is_empty() {
+    let authenticated = if hello.service_account_token.is_empty() {
         let registry = inputs.registry.borrow().clone();
         authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
     } else {
         by_service_account(inputs, hello, presented, own_address, source).await
     };
-    authenticated.inspect_err(|status| {
+    let is_authenticated = authenticated.is_ok();
+    let accepted = authenticated.and_then(|identity| check_version(hello).map(|()| identity));
+    accepted.inspect_err(|status| {
         let why = status.message();
         // Log unknown users at debug level only: any local user could otherwise flood the log by connecting repeatedly.
         if stranger {
@@ -41,12 +38,21 @@ pub(super) async fn authenticate_client(
         } else {
             tracing::warn!(%own_address, why, "refused a sidecar");
         }
-        // Record the refusal only if the client connects from the address that it claims, which could be another
-        // workload's.
-        if source_matches_claim(source, own_address) {
+        // The address that an unknown client claims could be another workload's, unless it connects from there.
+        if is_authenticated || source_matches_claim(source, own_address) {
             inputs.refused.record(own_address, why);
         }
     })
+}
+
+/// Refuses a sidecar that would ignore the rules that it does not know, and so admit more than they allow.
+fn check_version(hello: &Hello) -> Result<(), Status> {
+    if hello.rules_form >= EARLIEST_FORM {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "this sidecar is too old: upgrade isthmus-proxy to {LAST_RELEASE} or later"
+    )))
 }
 
 /// Whether a connection comes from the address that its client claims.

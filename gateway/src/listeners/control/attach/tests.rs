@@ -24,6 +24,7 @@ const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
 struct TestServer {
     view: watch::Sender<Arc<View>>,
     attached: SidecarTracker,
+    refused: RefusedSidecars,
     socket: std::path::PathBuf,
     shutdown: CancellationToken,
     _registry: watch::Sender<Arc<Registry>>,
@@ -66,6 +67,7 @@ impl TestServer {
         let (view, watched) = watch::channel(known);
         let (registry, agreed) = watch::channel(Arc::default());
         let attached = SidecarTracker::default();
+        let refused = RefusedSidecars::default();
         let shutdown = CancellationToken::new();
         let service = ControlService::new(ControlContext {
             site: site(),
@@ -77,7 +79,7 @@ impl TestServer {
             knowledge: watch::channel(Knowledge::Sufficient).1,
             attached: attached.clone(),
             reviewer: None,
-            refused: RefusedSidecars::default(),
+            refused: refused.clone(),
             empty_services: EmptyServices::default(),
             plaintext: PlaintextTracker::default(),
             unknown_keys: Arc::default(),
@@ -90,7 +92,7 @@ impl TestServer {
         });
         let server = bind(&config).expect("bound");
         tokio::spawn(server.serve(ControlServer::new(service), shutdown.clone()));
-        Self { view, attached, socket: config.path, shutdown, _registry: registry, _dir: dir }
+        Self { view, attached, refused, socket: config.path, shutdown, _registry: registry, _dir: dir }
     }
 
     /// Attaches a sidecar that knows the registry up to `revision`.
@@ -197,4 +199,6 @@ async fn only_a_sidecar_before_the_last_release_is_refused() {
     let mut outdated = served.connect(Hello { rules_form: EARLIEST_FORM - 1, ..Hello::default() }).await;
     let refusal = outdated.incoming.message().await.expect_err("refused");
     assert!(refusal.message().contains("upgrade isthmus-proxy to 0.5.0"), "{refusal}");
+    // A Unix socket has no source address that could confirm the claimed one.
+    assert_eq!(served.refused.reasons().get(&OWN).map(String::as_str), Some(refusal.message()));
 }
