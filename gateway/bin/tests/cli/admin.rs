@@ -129,7 +129,6 @@ other-region  30.0%  us-west/gw-1  127.0.0.1:25443    3/4    up         spiffe:/
         "shop.yaml:3: error: broken",
         "federation: warning: only us-east is a keeper",
         "exports: notice: ",
-        "upgrade: notice: the new features of this version wait for us-west/gw-1",
     ];
     assert_eq!(problems.lines().count(), lines.len(), "{problems}");
     assert!(problems.lines().zip(lines).all(|(line, start)| line.starts_with(start)), "{problems}");

@@ -18,7 +18,8 @@ const VERSION_STATED_WITHIN_MS: u64 = 30_000;
 /// The most sidecars that are named.
 const SIDECARS_MAX: usize = 20;
 
-/// Returns the findings about versions. An error forbids an upgrade. A gateway that is upgraded already reports them among its problems.
+/// Returns the findings about versions. An error forbids an upgrade. A gateway that is upgraded already reports them
+/// among its problems.
 pub(super) async fn find_outdated(gateway: &AdminClient) -> Result<Vec<CheckFinding>, CliError> {
     // Not read as `Status`: an older gateway's answer lacks some of its fields.
     let status: Value = gateway.get("/v1/status").await?;
@@ -32,12 +33,13 @@ pub(super) async fn find_outdated(gateway: &AdminClient) -> Result<Vec<CheckFind
 
     let Problems { problems, .. } = get_json(gateway, "/v1/problems").await?;
     let Proxies { proxies, silent_gateways, .. } = get_json(gateway, "/v1/proxies").await?;
-    let gateways = problems
-        .iter()
-        .find_map(outdated_gateways)
-        .map(|names| format!("the gateways {names}, unless they have never been heard"));
-    let names = gateways.into_iter().chain(outdated_sidecars(&proxies));
-    let mut findings = Vec::from_iter(names.map(|names| outdated(&names)));
+    let gateways = problems.iter().find_map(outdated_gateways).map(|names| {
+        let mut finding = outdated(&format!("the gateways {names}"));
+        finding.remedy.push_str(". A gateway that has never answered is named too, whatever its version");
+        finding
+    });
+    let sidecars = outdated_sidecars(&proxies).map(|names| outdated(&names));
+    let mut findings = Vec::from_iter(gateways.into_iter().chain(sidecars));
     if status["clusters"]["unknown"].as_u64() > Some(0) || !silent_gateways.is_empty() {
         let what = "some gateways have not answered yet, so their versions and sidecars are not checked";
         findings.push(warning_finding(what, "check again in a minute, and see `isthmus cluster list`"));
