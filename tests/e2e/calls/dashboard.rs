@@ -144,11 +144,12 @@ async fn the_dashboard_shows_failures() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
-    // An instance that has never been ready would count as starting for two minutes.
     let mut near = Workload::exported(&east, "reviews", 20).await;
     east.sees("reviews", "us-west", 1).await;
     east.sees("reviews", "us-east", 1).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
+    // An export that fails within its first three seconds counts as starting for two minutes.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     near.crash_sidecar().await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     wait_until("the failover", async || east.ask(["status"]).await["ongoing"][0]["kind"] == "failover").await;
