@@ -304,7 +304,17 @@ impl Kubernetes {
     }
 
     async fn apply(&self, manifest: &str) {
-        self.kubectl(["apply", "-f", "-"], manifest).await;
+        let file = tempfile::NamedTempFile::new().expect("created");
+        std::fs::write(&file, manifest).expect("written");
+        let path = file.path().to_str().expect("text");
+        // The API server refuses a pod until a controller has given its new namespace a service account.
+        let output = wait_for("kubectl apply", async || {
+            let output = self.command("kubectl", ["apply", "-f", path]).output().await.expect("it is installed");
+            let is_early = String::from_utf8_lossy(&output.stderr).contains("error looking up service account");
+            (!is_early).then_some(output)
+        })
+        .await;
+        assert!(output.status.success(), "{output:?}");
     }
 
     async fn delete(&self, manifest: &str) {
