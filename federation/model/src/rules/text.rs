@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Maximum memory of one compiled regular expression: enough for RE2's longest repetition, `{1,1000}`.
 const REGEX_BYTES_MAX: usize = 128 * 1024;
-/// The same in a [`Replacement`], and for an expression that needs no translation.
+/// Maximum memory of a compiled regular expression in a [`Replacement`], or of one that needs no translation.
 const SMALL_REGEX_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of capture groups, including the whole match. The cost of matching grows with their number.
 const GROUPS_MAX: usize = 17;
