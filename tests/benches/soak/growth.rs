@@ -23,6 +23,8 @@ pub(crate) struct Watched {
     pid: u32,
     /// Open file descriptors before the load started.
     pub(crate) descriptors_before: usize,
+    /// Anonymous memory before the load started, in bytes.
+    anonymous_before: u64,
     pub(crate) samples: Vec<Sample>,
 }
 
@@ -37,7 +39,13 @@ pub(crate) struct Sample {
 
 impl Growth {
     pub(crate) fn begin(processes: Vec<(String, u32)>) -> Self {
-        let watched = |(name, pid)| Watched { name, pid, descriptors_before: descriptors(pid), samples: Vec::new() };
+        let watched = |(name, pid)| Watched {
+            name,
+            pid,
+            descriptors_before: descriptors(pid),
+            anonymous_before: anonymous(pid),
+            samples: Vec::new(),
+        };
         Self { began: Instant::now(), processes: processes.into_iter().map(watched).collect() }
     }
 
@@ -67,6 +75,11 @@ impl Watched {
         let settled = &self.samples[self.samples.len() / 3..];
         let points = settled.iter().map(|sample| (sample.at.as_secs_f64() / 60.0, size(sample) as f64));
         slope(&points.collect::<Vec<_>>())
+    }
+
+    /// Returns how many more bytes of anonymous memory the process has than before the load.
+    pub(crate) fn memory_kept(&self) -> u64 {
+        anonymous(self.pid).saturating_sub(self.anonymous_before)
     }
 
     /// Returns the current number of open file descriptors.

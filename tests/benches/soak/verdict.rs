@@ -19,8 +19,9 @@ const RESIDENT: (&str, fn(&Sample) -> u64) = ("resident memory", |sample| sample
 const ANONYMOUS: (&str, fn(&Sample) -> u64) = ("memory of no file", |sample| sample.anonymous);
 /// The limit on memory growth in a long run, in bytes per minute.
 const SLOPE_MAX: u64 = 100_000;
-/// The limit in a short run, while pools and caches still fill: less than a leak of every request would cause.
-const SLOPE_MAX_SHORT: u64 = 20_000_000;
+/// The limit on the memory that a process keeps after the load, in bytes per minute of load. It leaves room for pools
+/// and caches, and is less than a leak of every request would cause.
+const KEPT_PER_MINUTE_MAX: f64 = 20_000_000.0;
 /// Additional file descriptors allowed after the load, for pooled sessions and keep-alive connections to applications.
 const DESCRIPTORS_MORE: usize = 16;
 /// Time after the load within which the excess must close. Idle sessions stay for a minute, keep-alive connections for
@@ -83,25 +84,36 @@ pub(crate) fn on_growth(report: &mut Report, growth: &Growth, long: bool) {
         println!("  {name:<38} {third:>10} {two_thirds:>10} {end:>10} {slope:>12.1} {own:>10.1} {descriptors:>16}");
     }
     println!();
-    let limit = if long { SLOPE_MAX } else { SLOPE_MAX_SHORT };
+    // Under load, a sidecar's memory swings by 10 MB between two releases of its free pages. The slope of a short run
+    // shows where in that cycle it began and ended.
+    if !long {
+        return;
+    }
     for (memory, size) in [RESIDENT, ANONYMOUS] {
         let slopes = growth.processes.iter().map(|process| (process.slope(size), &process.name));
         let Some((slope, name)) = slopes.max_by(|(a, _), (b, _)| a.total_cmp(b)) else { continue };
         let what = format!("steepest growth of {memory}, a minute ({name})");
-        report.below(what, Quantity::Bytes(slope.max(0.0) as u64), Quantity::Bytes(limit));
+        report.below(what, Quantity::Bytes(slope.max(0.0) as u64), Quantity::Bytes(SLOPE_MAX));
     }
 }
 
-/// Checks that the load has left no connections or file descriptors open.
-pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth) {
+/// Checks that a load of the duration `lasted` has left no connections, file descriptors or memory behind.
+pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth, lasted: Duration) {
     let began = Instant::now();
-    let mut more = largest_excess(growth);
-    let mut open = connections(stage).await;
-    while began.elapsed() < REST_WITHIN && (more.1 > DESCRIPTORS_MORE || open > 0) {
+    let kept_max = (KEPT_PER_MINUTE_MAX * lasted.as_secs_f64() / 60.0) as u64;
+    let (more, kept, open) = loop {
+        let more = largest(growth, |process| process.descriptors().saturating_sub(process.descriptors_before));
+        let kept = largest(growth, Watched::memory_kept);
+        let open = connections(stage).await;
+        let is_at_rest = more.1 <= DESCRIPTORS_MORE && kept.1 < kept_max && open == 0;
+        if is_at_rest || began.elapsed() >= REST_WITHIN {
+            break (more, kept, open);
+        }
         sleep(LOOK_EVERY).await;
-        more = largest_excess(growth);
-        open = connections(stage).await;
-    }
+    };
+
+    let what = format!("memory of no file more than before the load, at most ({})", kept.0);
+    report.below(what, Quantity::Bytes(kept.1), Quantity::Bytes(kept_max));
     let what = format!("descriptors more than before the load, at most ({})", more.0);
     report.at_most(what, Quantity::Count(more.1), Quantity::Count(DESCRIPTORS_MORE));
     report.exactly("clients' connections still open", Quantity::Count(open), Quantity::Count(0));
@@ -110,10 +122,10 @@ pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth)
     report.figure("requests that the client's sidecar sent again", Quantity::Count(retries as usize));
 }
 
-fn largest_excess(growth: &Growth) -> (&str, usize) {
-    let more = |process: &Watched| process.descriptors().saturating_sub(process.descriptors_before);
-    let all = growth.processes.iter().map(|process| (process.name.as_str(), more(process)));
-    all.max_by_key(|(_, more)| *more).unwrap_or_default()
+/// Returns the name of the process with the largest `measure`, and that value.
+fn largest<T: Copy + Default + Ord>(growth: &Growth, measure: impl Fn(&Watched) -> T) -> (&str, T) {
+    let all = growth.processes.iter().map(|process| (process.name.as_str(), measure(process)));
+    all.max_by_key(|(_, value)| *value).unwrap_or_default()
 }
 
 /// Returns the number of open client connections, from the metrics of the client's sidecar and all gateways.
