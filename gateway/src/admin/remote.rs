@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use isthmus_api::ExplainRequest;
 use isthmus_federation::caller;
 use isthmus_model::access::membership::may_call;
@@ -49,6 +50,23 @@ impl PeerQuery {
             if matches!(self, Self::Events { .. } | Self::Routes { .. }) { LOOKUP_TIMEOUT } else { DRY_RUN_TIMEOUT };
         others.diagnose(is_asked, self, within).await
     }
+
+    /// Returns this gateway's answer as JSON. The future is boxed here, because within a method of `async_trait` the
+    /// compiler needs many seconds to prove that it is `Send`.
+    fn answer(self, state: &AdminState) -> BoxFuture<'_, serde_json::Result<Vec<u8>>> {
+        Box::pin(async move {
+            match self {
+                Self::Routes { service } => {
+                    serde_json::to_vec(&RouteSummary::of(&state.read(SystemTime::now().into()), &service))
+                }
+                Self::Events { within_ms } => serde_json::to_vec(&events::of_gateway(state, within_ms)),
+                Self::Calls => serde_json::to_vec(&examples::of_gateway(state).await),
+                Self::Explain(asked) => serde_json::to_vec(
+                    &explain::explain_locally(state, &ExplainRequest { send: false, ..*asked }, None).await,
+                ),
+            }
+        })
+    }
 }
 
 /// Serves diagnostic queries from the gateways of this cluster and of administrator clusters. Any cluster that may
@@ -69,16 +87,7 @@ impl Diagnosis for DiagnosisService {
         if !is_administrator && !is_for_callers && *caller.cluster() != state.config.cluster {
             return Err(Status::permission_denied("only administrators may ask another cluster for a diagnosis"));
         }
-        let json = match question {
-            PeerQuery::Routes { service } => {
-                serde_json::to_vec(&RouteSummary::of(&state.read(SystemTime::now().into()), &service))
-            }
-            PeerQuery::Events { within_ms } => serde_json::to_vec(&events::of_gateway(state, within_ms)),
-            PeerQuery::Calls => serde_json::to_vec(&examples::of_gateway(state).await),
-            PeerQuery::Explain(asked) => serde_json::to_vec(
-                &explain::explain_locally(state, &ExplainRequest { send: false, ..*asked }, None).await,
-            ),
-        };
+        let json = question.answer(state).await;
         Ok(Response::new(Document { json: json.map_err(|error| Status::internal(error.to_string()))? }))
     }
 }
