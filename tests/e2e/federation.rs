@@ -126,9 +126,9 @@ impl Cluster {
     }
 
     /// Returns a configuration with this cluster's addresses. Election timeouts are short, to suit loopback, unless
-    /// `extra` sets them.
+    /// `extra` sets them. With shorter ones, the heartbeats of all running tests would take a whole processor.
     pub(crate) fn config(&self, federation: &str, name: &str, extra: &str) -> String {
-        let quick = "raft: {heartbeat: 100ms, election_min: 500ms, election_max: 1s}\n";
+        let quick = "raft: {heartbeat: 300ms, election_min: 900ms, election_max: 1500ms}\n";
         let raft = if extra.contains("raft:") { "" } else { quick };
         format!(
             "federation: {federation}\ncluster: {name}\nlocality: {name}-1/a\ndata_dir: data\nmanifests: manifests\n\
