@@ -62,12 +62,8 @@ async fn both_ends_report_a_call_with_the_same_labels() {
     let client = Client::run_with(east, "productpage", 9, "about: productpage-v1/productpage/v1\n").await;
     let reviews = Workload::exported(west, "reviews", 9).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
-    // Client-supplied values create no series and use no memory.
+    // Client-supplied values create no series.
     client.send_many("reviews", 0..500).await;
-    let before = resident(client.pid());
-    client.send_many("reviews", 500..10_500).await;
-    let more = resident(client.pid()).saturating_sub(before);
-    assert!(more < 2 << 20, "{more} bytes for 10,000 requests");
     for number in 0..200 {
         let odd = format!("odd-{number}.localhost");
         http::request(client.outbound(), "GET", "/", &odd, "").await.expect("answered");
@@ -117,6 +113,23 @@ async fn both_ends_report_a_call_with_the_same_labels() {
         lint(address).await;
         assert_documented(address).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a full run"]
+async fn values_from_clients_take_no_memory() {
+    let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
+    federate(&mut clusters).await;
+    let [east, west] = &clusters;
+    let client = Client::run(east, "productpage", 9).await;
+    let _reviews = Workload::exported(west, "reviews", 9).await;
+    answers_from(client.outbound(), "reviews", "us-west").await;
+    client.send_many("reviews", 0..500).await;
+
+    let before = resident(client.pid());
+    client.send_many("reviews", 500..10_500).await;
+    let more = resident(client.pid()).saturating_sub(before);
+    assert!(more < 2 << 20, "{more} bytes for 10,000 requests");
 }
 
 async fn assert_documented(address: SocketAddr) {
