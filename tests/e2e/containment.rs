@@ -411,8 +411,9 @@ async fn only_designated_keepers_can_unseal_the_root_key() {
     assert!(String::from_utf8_lossy(&own_decision.stderr).contains("administers the federation"));
 
     east.ask(["ca", "set-keepers", "us-east"]).await;
+    // Each gateway applies the change by itself.
     let keepers = async || {
-        let status = east.ask(["ca", "show"]).await;
+        let status = west.ask(["ca", "show"]).await;
         status["roots"][0]["keepers"].as_array().expect("a list").iter().map(|one| one["cluster"].clone()).collect()
     };
     let is_alone = async || -> bool {
