@@ -11,7 +11,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use isthmus_tests::harness::{Process, Spawn, wait_and_confirm};
+use isthmus_tests::harness::{Process, Spawn, http, wait_and_confirm};
 
 use crate::edge::{certify, certify_in, run};
 use crate::federation::{Cluster, federate, host};
@@ -112,18 +112,31 @@ impl Shop {
     }
 
     async fn call(&self, from: From, path: &str, options: &[&str]) -> String {
-        let proxy = match from {
-            From::Near => self.near.outbound(),
-            From::Far => self.far.outbound(),
-            From::Bare => self.east.at(crate::federation::port::EGRESS),
-            From::Outside => {
-                let url = format!("http://{}{path}", self.east.at(INGRESS));
-                return curl(&[options, &["-x", "", "-H", "Host: www.example.com", &url]].concat()).await;
-            }
+        let Some(proxy) = self.proxy(from) else {
+            let url = format!("http://{}{path}", self.east.at(INGRESS));
+            return curl(&[options, &["-x", "", "-H", "Host: www.example.com", &url]].concat()).await;
         };
-        let proxy = proxy.to_string();
         let url = format!("http://{}:{HTTP}{path}", host("echo"));
-        curl(&[options, &["-x", &proxy, &url]].concat()).await
+        curl(&[options, &["-x", &proxy.to_string(), &url]].concat()).await
+    }
+
+    /// Returns the status of a plain GET, if it is answered. It starts no program, so it suits tables of many calls.
+    async fn status(&self, from: From) -> Option<u16> {
+        let response = match self.proxy(from) {
+            Some(proxy) => http::get_via_proxy(proxy, &format!("http://{}:{HTTP}/", host("echo"))).await,
+            None => http::request(self.east.at(INGRESS), "GET", "/", "www.example.com", "").await,
+        };
+        Some(response.ok()?.status)
+    }
+
+    /// Returns the forward proxy of a caller. A client from outside has none.
+    fn proxy(&self, from: From) -> Option<SocketAddr> {
+        match from {
+            From::Near => Some(self.near.outbound()),
+            From::Far => Some(self.far.outbound()),
+            From::Bare => Some(self.east.at(crate::federation::port::EGRESS)),
+            From::Outside => None,
+        }
     }
 
     /// Replaces the objects of the test. The first call that is checked next must show that they apply.

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::{wait_and_confirm, wait_until};
 use isthmus_tests::plugins::compiled;
 
@@ -29,14 +30,9 @@ async fn admits(shop: &Shop, objects: &str, statuses: [u16; 4]) {
     // Otherwise the statuses of the last objects could pass for those of these.
     for (objects, statuses) in [("", [200; 4]), (objects, statuses)] {
         shop.apply(objects);
-        until(objects, &[&format!("{statuses:?}")], async || {
-            let mut seen = Vec::new();
-            for from in [Near, Far, Bare, Outside] {
-                seen.push(shop.call(from, "/", &[]).await.split(' ').nth(1).unwrap_or_default().to_owned());
-            }
-            format!("[{}]", seen.join(", "))
-        })
-        .await;
+        let call_from_all = async || join_all([Near, Far, Bare, Outside].map(|from| shop.status(from))).await;
+        let what = format!("{statuses:?} of {objects}");
+        wait_and_confirm(&what, call_from_all, |seen| *seen == statuses.map(Some)).await;
     }
 }
 
