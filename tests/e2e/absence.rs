@@ -113,7 +113,11 @@ async fn removing_a_gateway_fails_no_calls_and_it_can_rejoin_with_a_token() {
     east.assert_cli_fails(remove, "stop it first").await;
     second.crash().await;
     wait_for_problem_text(&east, &remove.join(" ")).await;
-    west.assert_cli_fails(remove, "may do this only to itself").await;
+    // Until it has noticed the crash too, us-west refuses for that reason.
+    wait_until("us-west to be refused", async || {
+        String::from_utf8_lossy(&west.cli(remove).await.stderr).contains("may do this only to itself")
+    })
+    .await;
     east.ask(remove).await;
     wait_for_keepers(&east, 2).await;
     let removed = east.revision().await;

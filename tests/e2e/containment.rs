@@ -37,6 +37,7 @@ use tonic::transport::Channel;
 use crate::backup::{backup, keygen};
 use crate::federation::{Cluster, DOMAIN, port, settled_revision, start};
 use crate::hostile::takes_session;
+use crate::takeover::wait_for_keepers;
 use crate::workload::{Client, INBOUND, Workload, answers_from};
 
 const EAST_GATEWAY: &str = "spiffe://us-east.acme.mesh/gateway/gw-1";
@@ -405,6 +406,7 @@ async fn only_designated_keepers_can_unseal_the_root_key() {
     let (_, recipient) = keygen(&west, "backup.key").await;
     // A backup contains the root's key, so only its keepers can create one.
     backup(&west, &recipient).await;
+    wait_for_keepers(&east, 3).await;
     let exposed = east.ask(["ca", "show"]).await["exposed_to"].clone();
     assert_eq!(exposed, serde_json::json!(["eu-central", "us-west"]));
     let own_decision = west.cli(["ca", "set-keepers", "us-west"]).await;

@@ -148,9 +148,8 @@ async fn the_dashboard_shows_failures() {
     east.sees("reviews", "us-west", 1).await;
     east.sees("reviews", "us-east", 1).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
-    // A gateway begins to record events ten seconds after its start. An export that has failed by then counts as
-    // starting for two minutes.
-    tokio::time::sleep(Duration::from_secs(12)).await;
+    // An export that fails earlier counts as starting for two minutes.
+    east.wait_for_journal().await;
     near.crash_sidecar().await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     wait_until("the failover", async || east.ask(["status"]).await["ongoing"][0]["kind"] == "failover").await;
