@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Returns a configuration with this cluster's addresses. Election timeouts are short, to suit loopback, unless
-    /// `extra` sets them. With shorter ones, the heartbeats of all running tests would take a whole processor.
+    /// `extra` sets them. With a heartbeat of 100 ms, the idle gateways of eight tests would take a whole processor.
     pub(crate) fn config(&self, federation: &str, name: &str, extra: &str) -> String {
         let quick = "raft: {heartbeat: 300ms, election_min: 900ms, election_max: 1500ms}\n";
         let raft = if extra.contains("raft:") { "" } else { quick };

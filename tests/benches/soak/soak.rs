@@ -2,8 +2,8 @@
 //!
 //! Three clusters run as real processes, with clients of every kind. Two services have five instances, which are
 //! withdrawn, killed and restarted in turn. Run it with `cargo bench --profile dist -p isthmus --bench soak --
-//! MINUTES`. A run shorter than [`LONG`] checks for errors, and for what remains after the load. CI does such a run, with
-//! the test build.
+//! MINUTES`. A run shorter than [`LONG`] checks for errors, and for what remains after the load. CI does such a run,
+//! with the test build.
 
 mod app;
 mod faults;
@@ -33,7 +33,7 @@ use stage::Stage;
 
 /// The default duration, which is enough to reveal errors.
 const MINUTES: f64 = 0.5;
-/// Runs of at least this length have a limit on the growth under load. In shorter runs, caches and pools are still filling.
+/// Runs of at least this length have a limit on the growth under load. In shorter runs, caches still fill.
 const LONG: Duration = Duration::from_secs(5 * 60);
 
 fn main() -> ExitCode {

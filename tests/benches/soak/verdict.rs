@@ -19,8 +19,8 @@ const RESIDENT: (&str, fn(&Sample) -> u64) = ("resident memory", |sample| sample
 const ANONYMOUS: (&str, fn(&Sample) -> u64) = ("memory of no file", |sample| sample.anonymous);
 /// The limit on memory growth in a long run, in bytes per minute.
 const SLOPE_MAX: u64 = 100_000;
-/// The limit on the memory that a process keeps after the load, in bytes per minute of load. It leaves room for pools
-/// and caches, and is less than a leak of every request would cause.
+/// The limit on the memory that a process keeps after the load, in bytes per minute of load. Half of it is enough for
+/// the pools and caches of the default run. A leak of 1 kB a request in the client's sidecar exceeds it.
 const KEPT_PER_MINUTE_MAX: f64 = 20_000_000.0;
 /// Additional file descriptors allowed after the load, for pooled sessions and keep-alive connections to applications.
 const DESCRIPTORS_MORE: usize = 16;
@@ -112,7 +112,7 @@ pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth,
         sleep(LOOK_EVERY).await;
     };
 
-    let what = format!("memory of no file more than before the load, at most ({})", kept.0);
+    let what = format!("anonymous memory kept after the load, at most ({})", kept.0);
     report.below(what, Quantity::Bytes(kept.1), Quantity::Bytes(kept_max));
     let what = format!("descriptors more than before the load, at most ({})", more.0);
     report.at_most(what, Quantity::Count(more.1), Quantity::Count(DESCRIPTORS_MORE));
