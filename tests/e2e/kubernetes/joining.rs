@@ -30,7 +30,9 @@ async fn watched_service_export_is_reachable_from_another_cluster() {
     std::fs::write(east.path("kubeconfig"), api.kubeconfig()).expect("written");
     east.start_by(&["env", &format!("KUBECONFIG={}", east.path("kubeconfig").display())], None);
     east.ready().await;
-    let problems = east.status().await["problems"].clone();
+    // These are about the objects of earlier tests, which may still be on their way out.
+    let count_problems = async || east.status().await["problems"].as_u64().expect("a number");
+    let earlier_problems = count_problems().await;
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&east.join_token("us-west").await));
     west.ready().await;
@@ -55,7 +57,7 @@ async fn watched_service_export_is_reachable_from_another_cluster() {
     api.set_busy(false);
     wait_until("the export to be gone", async || !answers().await).await;
     // The watches recover one by one.
-    let is_current = async || stale_ms().await.is_none() && east.status().await["problems"] == problems;
+    let is_current = async || stale_ms().await.is_none() && count_problems().await <= earlier_problems;
     wait_until("current data, and no further problem", is_current).await;
     kubernetes.delete(namespace).await;
 }
