@@ -1,7 +1,7 @@
 //! `isthmus explain` finds the cause of a failing call.
 
 use futures_util::future::join_all;
-use isthmus_tests::harness::wait_for;
+use isthmus_tests::harness::{wait_for, wait_for_ok};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
@@ -20,15 +20,19 @@ async fn explain(cluster: &Cluster, from: &str, to: &str) -> Value {
     answer
 }
 
-/// Waits until the call fails at this step. Returns the text of the step and the remedy.
-async fn failing(cluster: &Cluster, [from, to, step]: [&str; 3]) -> String {
-    wait_for(&format!("{from} to {to} to fail at {step}"), async || {
+/// Waits until the call fails at this step, and the step's text or the remedy contains each of `phrases`. The first
+/// answer with that step can lack them: the gateway reads its state before the dry run, and a change can arrive between
+/// the two.
+async fn fails_at(cluster: &Cluster, [from, to, step]: [&str; 3], phrases: &[&str]) {
+    wait_for_ok(&format!("{from} to {to} to fail at {step} with {phrases:?}"), async || {
         let answer = explain(cluster, from, to).await;
-        let steps = answer["steps"].as_array().expect("a list").clone();
-        let bad = steps.into_iter().find(|found| found["state"] == "bad")?;
-        (bad["name"] == step).then(|| format!("{}; {}", bad["text"], answer["remedy"]))
+        let steps = answer["steps"].as_array().expect("a list");
+        let failed = steps.iter().find(|found| found["state"] == "bad" && found["name"] == step);
+        let explanation = failed.map(|failed| format!("{}; {}", failed["text"], answer["remedy"]));
+        let is_expected = explanation.is_some_and(|text| phrases.iter().all(|phrase| text.contains(phrase)));
+        is_expected.then_some(()).ok_or(answer)
     })
-    .await
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,35 +55,30 @@ async fn explain_names_the_failing_step_and_its_remedy() {
         ("did you mean shop/reviews?", [from, "default/reviews", "name"]),
         ("isthmus sidecar list", ["shop/detached", &to, "catalog"]),
     ] {
-        let explanation = failing(&east, way).await;
-        assert!(explanation.contains(expected), "{explanation}");
+        fails_at(&east, way, &[expected]).await;
     }
 
     west.write("deny.yaml", DENY);
-    let explanation = failing(&east, [from, &to, "policy"]).await;
-    assert!(
-        explanation.contains("shop/closed") && explanation.contains("us-east.acme.mesh/ns/shop/sa/productpage"),
-        "{explanation}"
-    );
+    fails_at(&east, [from, &to, "policy"], &["shop/closed", "us-east.acme.mesh/ns/shop/sa/productpage"]).await;
     west.remove("deny.yaml");
     wait_for("the way to be open again", works).await;
 
     east.write("route.yaml", ASTRAY);
-    assert!(failing(&east, [from, &to, "route"]).await.contains("HTTPRoute shop/astray: the route leads to shop/none"));
+    fails_at(&east, [from, &to, "route"], &["HTTPRoute shop/astray: the route leads to shop/none"]).await;
     assert!(east.ask(["problem", "list"]).await.to_string().contains("there is no Service shop/none"));
     east.remove("route.yaml");
     wait_for("the route to be gone", works).await;
 
     west.process().pause().expect("it runs");
-    assert!(failing(&east, [from, &to, "gateway"]).await.contains("us-west"));
+    fails_at(&east, [from, &to, "gateway"], &["us-west"]).await;
     west.process().resume().expect("it runs");
     wait_for("the gateway to answer again", works).await;
 
     reviews.app.kill9().await.expect("it ran");
-    failing(&east, [from, &to, "instance"]).await;
+    fails_at(&east, [from, &to, "instance"], &[]).await;
 
     client.pause();
-    failing(&east, [from, &to, "catalog"]).await;
+    fails_at(&east, [from, &to, "catalog"], &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
