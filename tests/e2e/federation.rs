@@ -245,6 +245,11 @@ impl Cluster {
         .await;
     }
 
+    /// Waits until a gateway that has just joined has committed its addresses. Only then can sidecars learn of it.
+    pub(crate) async fn wait_for_own_address(&self) {
+        self.gateway.as_ref().expect("it runs").wait_for_output("updated this gateway's address").await;
+    }
+
     /// Whether the gateway has exited by itself. Does not reap the process.
     fn has_exited(&self) -> bool {
         let pid = self.gateway.as_ref().and_then(|gateway| Pid::from_raw(gateway.pid()?.cast_signed()));
@@ -416,7 +421,7 @@ pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
 /// roles, and the root's key for each keeper. Returns the revision that all of them then have.
 pub(crate) async fn settled_revision(clusters: &[&Cluster]) -> u64 {
     for cluster in clusters {
-        cluster.gateway.as_ref().expect("it runs").wait_for_output("updated this gateway's address").await;
+        cluster.wait_for_own_address().await;
     }
     wait_for("the writes that follow a join", async || {
         let listed = clusters[0].admin("/v1/clusters").await?;

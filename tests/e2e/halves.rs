@@ -97,6 +97,7 @@ async fn halves(wan: &RoutedWan) {
         for callee in [b.name, d.name] {
             answers_from(half.client.outbound(), "reviews", callee).await;
         }
+        half.caller.sees("ratings", half.callee.name, 1).await;
     }
     let loads = halves.each_ref().map(|half| Load::start(half.client.outbound(), "reviews", RATE));
 

@@ -108,6 +108,10 @@ async fn partitioned_clusters_serve_themselves_and_recover() {
     let client = Client::run(east, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
     answers_from(client.outbound(), "details", "us-west").await;
+    // The other two are a quorum, so the third can lag.
+    for service in ["reviews", "details"] {
+        eu.vip(service).await;
+    }
     let load = Load::start(client.outbound(), "reviews", RATE);
 
     for link in &network.links {

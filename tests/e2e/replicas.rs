@@ -19,6 +19,7 @@ async fn second(first: &Cluster, clusters: usize) -> Cluster {
     let token = first.join_token(first.name).await;
     second.start(Some(&token));
     second.ready().await;
+    second.wait_for_own_address().await;
     settled(&second, clusters).await;
     second
 }

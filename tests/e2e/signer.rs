@@ -11,6 +11,7 @@ use crate::federation::{Cluster, binary, port, settled, start};
 use crate::guides::blocks;
 use crate::recovery::wait_for_problem_text;
 use crate::root::founded_from_files;
+use crate::takeover::wait_for_keeper_roles;
 use crate::vault::{Vault, done, imported, isthmus, refused, run, stderr_of};
 
 const PAGE: &str = include_str!("../../docs/how-to/hsm.md");
@@ -182,11 +183,7 @@ async fn root_on_p384_signs_a_rotation_a_join_and_a_takeover() {
     wait_for_requests(&east, 1).await;
     sign_by_hand(&vault, &east).await;
     settled(&west, 2).await;
-    wait_until("us-west to be a keeper", async || {
-        let clusters = west.ask(["cluster", "list"]).await["clusters"].clone();
-        clusters.as_array().expect("a list").iter().all(|cluster| cluster["role"] == "keeper")
-    })
-    .await;
+    wait_for_keeper_roles(&west).await;
 
     east.crash().await;
     wait_for_problem_text(&west, "isthmus registry takeover").await;

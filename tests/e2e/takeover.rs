@@ -24,6 +24,15 @@ pub(crate) async fn wait_for_keepers(cluster: &Cluster, count: usize) {
     wait_until("the key to be sealed", has_all).await;
 }
 
+/// Waits until the gateway lists every cluster as a keeper. A cluster is a guest until its role is confirmed.
+pub(crate) async fn wait_for_keeper_roles(cluster: &Cluster) {
+    wait_until("all clusters to be keepers", async || {
+        let listed = cluster.ask(["cluster", "list"]).await;
+        listed["clusters"].as_array().expect("a list").iter().all(|cluster| cluster["role"] == "keeper")
+    })
+    .await;
+}
+
 pub(crate) async fn take_over(cluster: &Cluster) {
     wait_for_problem_text(cluster, "isthmus registry takeover").await;
     cluster.ask(TAKE_OVER).await;
@@ -226,6 +235,7 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
     vault.sign(&east).await;
     csr(&east, &["import", "signed.json"]).await;
     settled(&west, 2).await;
+    wait_for_keeper_roles(&west).await;
     east.crash().await;
     wait_for_problem_text(&west, "isthmus registry takeover").await;
 
@@ -262,6 +272,8 @@ async fn witness_preserves_quorum_after_a_cluster_loss_and_guest_has_no_vote() {
     west.wait_for_fault_tolerance("any one gateway, and any one cluster").await;
     assert_eq!(shop.status().await["registry"]["role"], "learner");
     wait_for_keepers(&west, 2).await;
+    // The status already counts the new voters during joint consensus, which still needs the old one.
+    east.process().wait_for_output("changed the registry's replicas step=\"SetVoters").await;
 
     east.crash().await;
     export(&west, "ratings");

@@ -59,6 +59,7 @@ async fn a_gateway_that_missed_registry_changes_leaves_sidecars_to_its_sibling()
     voter.admit(&mut outdated, &["--cluster", "eu-central", "--role", "guest"]).await;
     let mut sibling = Cluster::replica(&outdated, "gw-2");
     voter.admit(&mut sibling, &["--cluster", "eu-central"]).await;
+    sibling.wait_for_own_address().await;
     wait_until("the sibling to be known", async || outdated.revision().await == voter.revision().await).await;
     let (client, _instance) =
         tokio::join!(Client::run(&outdated, "productpage", 30), application(&other, "db", other.host(20)));
