@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use isthmus_tests::harness::{Process, wait_for, wait_until};
-use serde_json::Value;
+use isthmus_tests::harness::{Process, http, wait_for, wait_for_ok, wait_until};
+use serde_json::{Value, json};
 
 use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::load::Load;
@@ -84,6 +84,16 @@ pub(crate) async fn wait_for_phase(cluster: &Cluster, phase: &str) -> Value {
     .await
 }
 
+/// Repeats a request to the gateway's admin API until it succeeds, and returns the answer.
+async fn post_until_accepted(cluster: &Cluster, route: &str, body: Value) -> Value {
+    let socket = cluster.path("data/admin.sock");
+    wait_for_ok(route, async || {
+        let response = http::request_unix(&socket, "POST", route, &body.to_string()).await.expect("an answer");
+        if response.status == 200 { Ok(response.json().expect("JSON")) } else { Err(response.body) }
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn rerunning_rotate_finishes_a_rotation_after_a_leader_crash_in_any_phase() {
@@ -91,9 +101,13 @@ async fn rerunning_rotate_finishes_a_rotation_after_a_leader_crash_in_any_phase(
     for phase in ["distribute", "reissue"] {
         let leader = text(&clusters[0].status().await["registry"]["leader"]["cluster"]);
         let leader = clusters.iter().position(|cluster| cluster.name == leader).expect("one of them leads");
-        let mut running = rotate(&clusters[0]);
+        // Call the API as `ca rotate` does: the command itself can pass a phase before the test has stopped it.
+        let started = post_until_accepted(&clusters[0], "/v1/ca/rotation", json!({})).await;
+        if phase == "reissue" {
+            let advance = json!({"root": started["root"], "from": "distribute"});
+            post_until_accepted(&clusters[0], "/v1/ca/rotation/advance", advance).await;
+        }
         let rotation = wait_for_phase(&clusters[0], phase).await;
-        running.kill9().await.expect("it ran");
         clusters[leader].crash().await;
         let survivor = &clusters[(leader + 1) % clusters.len()];
         wait_until("another one to lead", async || {
