@@ -1,6 +1,6 @@
 //! Sidecars on machines without Kubernetes: the token is needed once, then the stored identity is enough.
 
-use isthmus_tests::harness::{wait_for, wait_until};
+use isthmus_tests::harness::{wait_for, wait_for_ok, wait_until};
 use serde_json::{Value, json};
 
 use crate::backup::{backup, keygen, lose_registry, restore};
@@ -89,8 +89,12 @@ async fn enrolled_sidecar_restarts_with_an_expired_token_but_not_a_revoked_one()
     let endpoints = east.ask(["service", "show", "shop/reviews"]).await;
     let why = text(&endpoints["levels"][0]["destinations"][0]["problem"]);
     assert!(why.contains("was revoked"), "{endpoints}");
-    let error = call(reviews.outbound(), "reviews").await.expect_err("it has no identity");
-    assert!(error.contains("own sidecar has no") && error.contains("was revoked"), "{error}");
+    // The problem can come from the sidecar's previous process, before the new one listens.
+    wait_for_ok("the sidecar to give the reason", async || {
+        let error = call(reviews.outbound(), "reviews").await.expect_err("it has no identity");
+        (error.contains("own sidecar has no") && error.contains("was revoked")).then_some(()).ok_or(error)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,9 +109,9 @@ async fn both_clusters_show_the_call_graph() {
         }
         let traffic = cluster.ask(["top"]).await;
         let calls = traffic["calls"].as_array().expect("a list").clone();
-        calls
-            .into_iter()
-            .find(|calls| calls["source"] == "shop/productpage" && calls["per_second"].as_f64() > Some(0.0))
+        // The calls that failed before the instance was ready have a row of their own, without a cluster.
+        let mut routed = calls.into_iter().filter(|calls| !calls["cluster"].is_null());
+        routed.find(|calls| calls["source"] == "shop/productpage" && calls["per_second"].as_f64() > Some(0.0))
     };
     for cluster in [&east, &west] {
         let what = format!("{} to see the calls", cluster.name);

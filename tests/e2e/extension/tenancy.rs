@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use isthmus_tests::plugins::compiled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::plugins::open;
 use crate::edge::certify_in;
@@ -17,16 +16,18 @@ use crate::extension::{ECHO, get, serve};
 use crate::federation::{Cluster, federate, host, port};
 use crate::workload::{HTTP, Mesh, Offer, TCP, manifests};
 
-/// Sends pieces with a pause between them, and returns all that comes back.
+/// Sends pieces to the mirror, and returns all that comes back. Each piece waits for the echo of the one before, which
+/// shows that protocol detection has timed out.
 async fn exchange(mut stream: TcpStream, pieces: &[&str]) -> String {
-    for (number, piece) in pieces.iter().enumerate() {
-        // Longer than protocol detection waits within a line.
-        sleep(Duration::from_millis(if number == 0 { 0 } else { 700 })).await;
+    let mut back = Vec::new();
+    let mut unechoed = 0;
+    for piece in pieces {
         // The connection may be closed already.
+        let _ = timeout(HANG_GUARD, (&mut stream).take(unechoed).read_to_end(&mut back)).await.expect("an echo");
         let _ = stream.write_all(piece.as_bytes()).await;
+        unechoed = piece.len() as u64;
     }
     let _ = stream.shutdown().await;
-    let mut back = Vec::new();
     let _ = timeout(HANG_GUARD, stream.read_to_end(&mut back)).await.expect("an end");
     String::from_utf8_lossy(&back).into_owned()
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64URL_NOPAD;
-use isthmus_tests::harness::{Netns, Process, Spawn, http, wait_until};
+use isthmus_tests::harness::{Netns, Process, Spawn, http, wait_for, wait_until};
 
 use super::{INGRESS, add_ingress, app, app_arguments, configure, curl, front_door, object, until};
 use crate::edge::run;
@@ -267,18 +267,19 @@ async fn istio_callers_reach_a_strict_workload_and_policies_match_their_identity
     assert!(get(&format!("{allowed}:{HTTP}")).contains("200 OK"));
 
     // The server never chooses the protocol that puts Istio's metadata before the data.
-    let handshake = |to: SocketAddr, alpn: &str| {
+    let client = |to: SocketAddr, alpn: &str| {
         let [key, certificate] =
             ["key", "crt"].map(|end| east.path(&format!("productpage.{end}")).display().to_string());
         let own = format!("-bind {allowed}:0 -cert {certificate} -key {key} -servername a");
-        netns
-            .run("sh", &["-c", &format!("sleep 1 | openssl s_client -connect {to} -alpn {alpn} {own} 2>&1; true")])
-            .expect("it runs")
+        format!("openssl s_client -connect {to} -alpn {alpn} {own}")
     };
-    let said = handshake((pod, TCP).into(), "istio-peer-exchange,istio");
-    assert!(said.contains("No ALPN negotiated") && said.contains("hello from"), "{said}");
+    let output = |command: &str| netns.run("sh", &["-c", &format!("{command} 2>&1; true")]).expect("it runs");
+    // The client ends with its input, which can be before the greeting has arrived.
+    let greeted = format!("sleep 1 | {}", client((pod, TCP).into(), "istio-peer-exchange,istio"));
+    let said = wait_for("a greeting", async || Some(output(&greeted)).filter(|said| said.contains("hello from"))).await;
+    assert!(said.contains("No ALPN negotiated"), "{said}");
     // Istio's root counts for nothing on the port of the federation.
-    let said = handshake((allowed, INBOUND).into(), "h2");
+    let said = output(&format!("timeout 60 {} -ign_eof </dev/null", client((allowed, INBOUND).into(), "h2")));
     assert!(said.contains("alert"), "{said}");
 
     // A sidecar that starts without its gateway does not know the policies, and admits nobody.
