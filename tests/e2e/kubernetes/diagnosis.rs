@@ -55,7 +55,7 @@ async fn misconfigurations_are_diagnosed_and_suggested_commands_fix_them() {
         east.exec("books", "client", &lookups).await.lines().filter(|status| *status == "6").count()
     };
     wait_until("the zone", async || unresolved(&exported).await == 0).await;
-    assert_eq!(unresolved(NAME).await, CALLS_TO_REACH_BOTH_GATEWAYS);
+    wait_until("no such name", async || unresolved(NAME).await == CALLS_TO_REACH_BOTH_GATEWAYS).await;
     pasted(east.wait_for_cli_output(&["explain", "books/client", NAME], "no cluster exports").await).await;
     east.wait_for_cli_output(&["explain", "books/client", NAME], "DNS answers").await;
     let exports = async || east.kubectl(["-n", "mesh", "get", "serviceexport", "late"], "").await;

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use super::{Clusters, Scope};
+use super::{CALLS_TO_REACH_BOTH_GATEWAYS, Clusters, Scope};
 use crate::edge::{certify, run};
 
 const INGRESS: &str = "
@@ -61,10 +61,13 @@ async fn gateway_resource_gets_an_address_and_serves_ingress_requests() {
     cluster.kubectl(secret, "").await;
     cluster.apply(INGRESS).await;
     // Read the address for each attempt, because a new load balancer's first address may be replaced.
-    let address = wait_for("an answer at the Gateway's address", async || {
+    let address = wait_for("answers at the Gateway's address", async || {
         let ip = cluster.get("mesh", "gateway/public", ".status.addresses[*].value").await;
         let address = SocketAddr::new(ip.parse().ok()?, 80);
-        (http::get_as(address, "www.example.com", "/").await.ok()?.status == 200).then_some(address)
+        for _ in 0..CALLS_TO_REACH_BOTH_GATEWAYS {
+            http::get_as(address, "www.example.com", "/").await.ok().filter(|answer| answer.status == 200)?;
+        }
+        Some(address)
     })
     .await;
     assert_eq!(http::get_as(address, "example.org", "/").await.expect("an answer").status, 404);

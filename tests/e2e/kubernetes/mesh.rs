@@ -1,6 +1,6 @@
 //! Calls within one cluster, and routes for them.
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_and_confirm, wait_until};
 
 use super::{Clusters, Kubernetes, Scope};
 
@@ -47,8 +47,14 @@ impl Kubernetes {
     pub(super) async fn route(&self) {
         self.apply(ROUTE).await;
         self.wait_for_route("httproute/reviews").await;
-        let headers = self.call("mesh", "-i http://reviews:9080/").await;
-        assert!(headers.contains("x-route: followed"), "{headers}");
+        self.wait_for_field("http://reviews:9080/", "x-route: followed").await;
+    }
+
+    /// Waits until the client in `mesh` gets answers with this field. The gateway that accepts a route need not be the
+    /// one that the client's sidecar is attached to.
+    async fn wait_for_field(&self, url: &str, field: &str) {
+        let call = async || self.call("mesh", &format!("-i {url}")).await;
+        wait_and_confirm(field, call, |answer| answer.contains(field)).await;
     }
 
     /// Deletes it.
@@ -77,8 +83,7 @@ async fn unchanged_applications_call_each_other_over_mutual_tls() {
     for route in ["grpcroute/calls", "httproute/consumer"] {
         east.wait_for_route(route).await;
     }
-    let headers = east.call("mesh", "-i http://reviews.books:9080/").await;
-    assert!(headers.contains("x-route: consumer"), "{headers}");
+    east.wait_for_field("http://reviews.books:9080/", "x-route: consumer").await;
     let file = tempfile::NamedTempFile::new().expect("created");
     std::fs::write(&file, ROUTE.replace("[{name: reviews, port: 9080}]", "[{name: rewievs, port: 9080}]"))
         .expect("written");

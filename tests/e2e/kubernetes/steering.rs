@@ -169,7 +169,8 @@ async fn namespace_label_exports_services_and_export_problems_are_reported() {
     west.wait_for_cli_output(&["service", "show", "labeled/db"], advice).await;
     west.wait_for_cli_output(&["explain", "books/default", "labeled/db:80"], advice).await;
     let proxied = "curl -s -x isthmus-egress.isthmus-system:15001 http://db.labeled.svc.clusterset.local/";
-    assert!(west.exec("books", "client", proxied).await.contains("lacks its namespace"));
+    let is_explained = async || west.exec("books", "client", proxied).await.contains("lacks its namespace");
+    wait_until("the forward proxy to give the reason", is_explained).await;
     east.kubectl(["delete", "namespace", "labeled", "--wait=false"], "").await;
 
     let udp = format!("{}\n---\n{}", service("books", "udp", "port: 53, protocol: UDP"), export("udp"));
