@@ -105,8 +105,10 @@ async fn leader_cannot_forge_the_attribution_of_a_command() {
     west.stop().await;
     east.stop().await;
 
-    // Replay the log up to the last command.
-    let (mut log, mut machine) = open_when_released(&east_place.data().registry_path()).await;
+    // Replay the log up to the last command, in an empty registry: the gateway's own can start from a checkpoint that
+    // has that command.
+    let (mut log, _) = open_when_released(&east_place.data().registry_path()).await;
+    let (_, mut machine) = store::open(&east_place.dir.path().join("replayed"), &Disk::Real).expect("opens");
     let entries = log.try_get_log_entries(..).await.expect("read");
     let attributed = |entry: &LogEntry| match &entry.payload {
         EntryPayload::Normal(batch) => {
@@ -116,9 +118,7 @@ async fn leader_cannot_forge_the_attribution_of_a_command() {
     };
     let writes: Vec<_> = entries.iter().filter_map(attributed).collect();
     let [(_, first), (at, genuine)] = &writes[..] else { panic!("not two attributions: {writes:?}") };
-    let (last, _) = machine.applied_state().await.expect("read");
-    let earlier = entries.into_iter().filter(|entry| Some(entry.log_id) > last && entry.log_id < *at);
-    machine.apply(earlier).await.expect("applied");
+    machine.apply(entries.into_iter().filter(|entry| entry.log_id < *at)).await.expect("applied");
 
     let signed = *genuine.attribution.clone().expect("attributed");
     for (what, attribution, is_accepted) in [
