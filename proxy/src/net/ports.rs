@@ -245,7 +245,13 @@ mod tests {
     async fn port_is_taken_over_in_time_wait_but_not_while_its_connection_is_open() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let destination = listener.local_addr().expect("bound");
-        let mut client = connect(destination, TcpSocket::new_v4).await.expect("connected");
+        // On 127.0.0.1, another test's connection can share the port without `SO_REUSEADDR`, which prevents the bind.
+        let at_own_address = || {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind(([127, 0, 0, 77], 0).into())?;
+            Ok(socket)
+        };
+        let mut client = connect(destination, at_own_address).await.expect("connected");
         let source = client.local_addr().expect("connected");
         let (mut server, _) = listener.accept().await.expect("accepted");
         let take_over = async || connect_from(reusing_socket(), source, destination).await.expect("no failure");
