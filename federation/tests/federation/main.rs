@@ -39,6 +39,18 @@ fn set_export(port: u16) -> Command {
     Command::SetExport { service: reviews(), export: export(port) }
 }
 
+/// Waits until any two of these gateways are a quorum. The first is the founder, at `place`.
+async fn wait_for_three_voters(place: &Place, gateways: [&Gateway; 3]) {
+    for gateway in gateways {
+        gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
+    }
+    // Write twice to wait for the end of joint consensus, which lists the same voters but still needs the first gateway
+    // for a quorum.
+    for _ in 0..2 {
+        gateways[0].mint(place, Duration::from_secs(60)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn three_gateways_become_voters_and_replicate_a_followers_write() {
     // A founder, and two that join through it.
@@ -68,14 +80,7 @@ async fn writes_survive_one_lost_voter_and_state_is_stale_after_two() {
     let (east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
-    for gateway in [&east, &west, &eu] {
-        gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
-    }
-    // Write twice to wait for the end of joint consensus, which lists the same voters but still needs the first gateway
-    // for a quorum.
-    for _ in 0..2 {
-        east.mint(&east_place, Duration::from_secs(60)).await;
-    }
+    wait_for_three_voters(&east_place, [&east, &west, &eu]).await;
     // The leader stops; the other two elect a new one and accept writes.
     let east_address = east.address;
     east.stop().await;
@@ -331,9 +336,10 @@ async fn join_retried_after_a_lost_response_is_idempotent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn join_completes_after_the_leader_that_accepted_it_stops() {
     // Three voters, each of which can open the root's key.
-    let (_east_place, east) = founder().await;
+    let (east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
+    wait_for_three_voters(&east_place, [&east, &west, &eu]).await;
     for gateway in [&west, &eu] {
         gateway
             .sees("the root's key sealed to all three", |registry| {
@@ -369,9 +375,12 @@ async fn token_guessing_is_rate_limited_and_causes_no_write() {
     let good = east.mint(&place, Duration::from_secs(60)).await;
     let before = east.handle.registry().borrow().revision();
     let guess = BearerToken { secret: TokenSecret::from_slice(&[7; 32]).expect("32 bytes"), ..good.clone() };
+    // Each join makes one attempt: retries would last until the limiter forgives a failure.
+    let once = JoinTimeouts { deadline: Duration::ZERO, ..JOIN_TIMEOUTS };
+    let attempt = async |token| member::join(&place.name, &place.data(), token, once, &[Connect::tcp()]).await.err();
     let mut guesses = 0;
     let held_off = loop {
-        match refusal(&place, &guess).await {
+        match attempt(&guess).await.expect("refused") {
             EnrollError::Refused(Refusal::TokenSecretMismatch) if guesses < 100 => guesses += 1,
             EnrollError::Unreachable { last } => break last,
             error => panic!("after {guesses} guesses: {error}"),
@@ -379,7 +388,7 @@ async fn token_guessing_is_rate_limited_and_causes_no_write() {
     };
     assert!(guesses >= 10 && held_off.contains("too many failed joins"), "after {guesses} guesses: {held_off}");
     // A valid token from the same address is limited too: it cannot be distinguished from a guess before it is checked.
-    assert!(matches!(refusal(&place, &good).await, EnrollError::Unreachable { .. }));
+    assert!(matches!(attempt(&good).await, Some(EnrollError::Unreachable { .. })));
     assert_eq!(east.handle.registry().borrow().revision(), before, "nothing was written");
     east.stop().await;
 }
