@@ -11,6 +11,7 @@ use isthmus_gateway::observe::telemetry::Exposition;
 use isthmus_identity::BearerToken;
 use serde_json::json;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{isthmus, stderr, stdout};
@@ -83,6 +84,7 @@ async fn admin_socket_has_mode_0600_and_cannot_be_bound_twice() {
 
 #[tokio::test]
 async fn status_and_list_commands_print_the_expected_tables() {
+    let started = Instant::now();
     let served = TestServer::start().await;
     let status = served.run("status").await;
     let expected = format!(
@@ -90,10 +92,13 @@ async fn status_and_list_commands_print_the_expected_tables() {
          cluster     us-east in us-east-1/a\n\
          gateway     gw-1, node 1, isthmus {}\n\
          registry    leader; led by us-east/gw-1, term 3; voters 1, learners 1; applied 9 of 9 entries\n\
-         agreement   agreed state is 12 s old: no leader with a quorum since ",
+         agreement   agreed state is ",
         env!("CARGO_PKG_VERSION")
     );
-    assert!(status.starts_with(&expected), "{status}");
+    // The sample's state is 12 s old at its start, and ages with the test.
+    let mut ages = 12..=13 + started.elapsed().as_secs();
+    let shows = |age| status.starts_with(&format!("{expected}{age} s old: no leader with a quorum since "));
+    assert!(ages.any(shows), "{status}");
     let ends = "clusters    2 up, 0 down\n\
                 exports     1 of this cluster, 1 in the federation\n\
                 addresses   0 virtual, 1 more cannot be listened on: 10.11.0.1:80: not available\n\
