@@ -29,7 +29,7 @@ use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, LookupSender, Metrics};
 use isthmus_settings::limits::IDLE_TIMEOUT_DEFAULT;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -447,10 +447,15 @@ pub(crate) async fn frozen() -> (SocketAddr, TcpListener) {
     (listener.local_addr().expect("bound"), listener)
 }
 
-/// An address on which nothing listens.
-pub(crate) async fn dead() -> SocketAddr {
-    let (address, listener) = frozen().await;
-    drop(listener);
+/// An address on which nothing listens. Its port stays bound until the test ends, so that no listener gets it.
+pub(crate) fn dead() -> SocketAddr {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(ANY_PORT).expect("bound");
+    let address = socket.local_addr().expect("bound");
+    tokio::spawn(async move {
+        let _held = socket;
+        std::future::pending::<()>().await;
+    });
     address
 }
 

@@ -295,7 +295,7 @@ async fn http_ext_authz_allows_or_denies_and_honors_fail_open() {
     let (silent, _listener) = frozen().await;
     for (fail_open, expected) in [(false, "503"), (true, "200")] {
         let authorizer = authorizer(CheckProtocol::Http(check.clone()), fail_open);
-        decides(&west, dead().await, authorizer.clone());
+        decides(&west, dead(), authorizer.clone());
         assert_eq!(status(&get(east, "/", "").await), expected, "{fail_open}");
         let hasty =
             ExternalAuthorizer { timeout: Duration::from_millis(100), ..ExternalAuthorizer::clone(&authorizer) };

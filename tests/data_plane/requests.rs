@@ -106,7 +106,7 @@ async fn connect_carries_tcp_with_half_close() {
 async fn requests_of_any_method_fail_over_from_a_dead_local_application() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
-    let local = federation.workload("us-east", dead().await, dead().await).await;
+    let local = federation.workload("us-east", dead(), dead()).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![offer])).await;
     for method in ["POST", "GET", "PATCH"] {
@@ -130,7 +130,7 @@ async fn requests_fail_over_from_a_dead_or_frozen_sidecar() {
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
     let (stopped, _listener) = frozen().await;
-    for sidecar in [dead().await, stopped] {
+    for sidecar in [dead(), stopped] {
         let local = endpoint(crate::federation::SERVICE, app("local").await, echo().await, Some(sidecar.port()));
         let east = federation.outbound("us-east", reviews(vec![local], vec![offer.clone()])).await;
         let start = Instant::now();
@@ -144,7 +144,7 @@ async fn requests_fail_over_from_a_dead_or_frozen_sidecar() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_upload_fails_over_from_a_stopped_application() {
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
-    let west = federation.workload("us-west", dead().await, echo().await).await;
+    let west = federation.workload("us-west", dead(), echo().await).await;
     let north = federation.workload("us-north", app("north").await, echo().await).await;
     let offers = vec![
         remote("us-west", SameRegion, splicing_gateway(west.address).await),
@@ -160,7 +160,7 @@ async fn large_upload_fails_over_from_a_stopped_application() {
 async fn retry_through_the_same_gateway_reaches_another_instance() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
-    let gone = dead().await;
+    let gone = dead();
     let behind = west.address;
     let listener = TcpListener::bind(crate::federation::ANY_PORT).await.expect("bound");
     let gateway = listener.local_addr().expect("bound");
@@ -275,7 +275,7 @@ async fn idempotent_requests_are_retried_on_the_only_instance() {
     let response = get(east.address, "/").await;
     assert_eq!(status(&response), "502", "{response}");
     // No application saw the request, whatever the method.
-    let dead = dead().await;
+    let dead = dead();
     let east = federation.outbound("us-east", reviews(vec![endpoint("shop/legacy", dead, dead, None)], vec![])).await;
     let response = request(east.address, "POST", "/", "", "").await;
     assert_eq!(status(&response), "503", "{response}");
@@ -285,7 +285,7 @@ async fn idempotent_requests_are_retried_on_the_only_instance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_terminates_mutual_tls_for_instances_without_a_sidecar() {
     let federation = Federation::found(&["us-east", "us-west"]);
-    let dead = dead().await;
+    let dead = dead();
     let alive = app("bare").await;
     let bare = |app| endpoint("shop/legacy", app, app, None);
     let legacy = reviews(vec![bare(dead), bare(alive)], vec![]);
