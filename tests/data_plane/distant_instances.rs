@@ -140,20 +140,22 @@ async fn remote_instances_get_equal_load_from_many_callers() {
     assert_equal(&all, &NAMES[..3]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn each_client_stays_with_one_remote_instance() {
+    pace_clock();
     let affinity = Some(Affinity::Header("user".to_owned()));
     let clusters = Clusters::with(TrafficPolicy { affinity, ..TrafficPolicy::default() }).await;
     let mut clients = BTreeMap::new();
     for _ in 0..3 {
-        for user in 0..40 {
+        for user in 0..80 {
             let answer = request(clusters.east.address, "GET", "/", &format!("User: {user}\r\n"), "").await;
             let name = instance(&answer);
             assert_eq!(*clients.entry(user).or_insert_with(|| name.clone()), name, "user {user}");
         }
     }
+    // The hash depends on the instances' ports. A tenth of 80 is missed by chance in 4 of a million runs.
     for name in &NAMES[..3] {
-        assert!(clients.values().filter(|client| client == name).count() > 4, "{clients:?}");
+        assert!(clients.values().filter(|client| client == name).count() > 8, "{clients:?}");
     }
 }
 
