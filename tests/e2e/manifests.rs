@@ -55,6 +55,11 @@ async fn hostile_manifests_are_reported_and_cause_no_outage() {
 
     // A truncated file replaces a valid one: wherever it was cut, the last valid state stays.
     for cut in [half, until("service-name"), until("ServiceExport")] {
+        // Otherwise the problem of the previous cut would end the wait for this one.
+        east.write("reviews.yaml", &good);
+        let is_mended = async || !east.ask(["problem", "list"]).await.to_string().contains("reviews.yaml");
+        wait_until("the file to have no problem", is_mended).await;
+
         fs::write(east.path("manifests/reviews.yaml"), cut).expect("written");
         problem(&east, "reviews.yaml").await;
         assert_eq!(east.vip("reviews").await, vip);
