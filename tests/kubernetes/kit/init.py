@@ -28,6 +28,9 @@ KUBELET_SYSCTLS = {
 
 # The other programs would only fail until the API server is ready.
 EARLY_PROGRAMS = ("etcd", "containerd", "apiserver")
+# With kubeadm's leader election, these exit when they lose the API server. A controller manager that stayed would
+# retry its watches for a minute or more, miss the heartbeats of the nodes meanwhile, and mark all pods as not ready.
+ELECTED_PROGRAMS = ("controller-manager", "scheduler")
 BOOT_INTERVAL_SECS = 0.2
 SUPERVISION_INTERVAL_SECS = 1
 RESTART_DELAY_SECS = 1
@@ -101,13 +104,16 @@ class Supervisor:
         self.programs = programs(host)
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.restart_at = dict.fromkeys(self.programs, 0.0)
+        # Whether the API server has been ready since its last start.
+        self.has_api_server = False
         self.tls = ssl.create_default_context(cafile=host.cluster.credentials / "pki/ca.crt")
 
     def serve(self) -> None:
         has_booted = False
         while True:
             self.reap()
-            has_booted = has_booted or self.api_server_is_ready()
+            self.has_api_server = self.has_api_server or self.api_server_is_ready()
+            has_booted = has_booted or self.has_api_server
             for name in self.programs:
                 if has_booted or name in EARLY_PROGRAMS:
                     self.reconcile(name)
@@ -131,10 +137,13 @@ class Supervisor:
         print(f"{time.strftime('%T')} {name} ended with status {exit_code}", flush=True)
         del self.running[name]
         self.restart_at[name] = time.monotonic() + RESTART_DELAY_SECS
+        if name == "apiserver":
+            self.has_api_server = False
 
     def reconcile(self, name: str) -> None:
         process = self.running.get(name)
-        is_wanted = not stop_mark(self.host, name).exists()
+        is_stopped = stop_mark(self.host, name).exists()
+        is_wanted = not is_stopped and (self.has_api_server or name not in ELECTED_PROGRAMS)
 
         if process and not is_wanted:
             process.kill()
