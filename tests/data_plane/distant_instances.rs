@@ -153,9 +153,9 @@ async fn each_client_stays_with_one_remote_instance() {
             assert_eq!(*clients.entry(user).or_insert_with(|| name.clone()), name, "user {user}");
         }
     }
-    // The hash depends on the instances' ports. A tenth of 80 is missed by chance in 4 of a million runs.
+    // The hash depends on the instances' ports. An eighth of 80 is missed by chance in 15 of a million runs.
     for name in &NAMES[..3] {
-        assert!(clients.values().filter(|client| client == name).count() > 8, "{clients:?}");
+        assert!(clients.values().filter(|client| client == name).count() >= 10, "{clients:?}");
     }
 }
 
