@@ -1,7 +1,8 @@
 //! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of two clusters, in which the image of the chart
 //! runs the binary of this build. Their pods may have the same addresses, and only those of the first can be reached
 //! from here. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside`, `hub`, `laptop`, `plain`,
-//! `labeled`, `mixed`, `restricted`, `isthmus-system` and `isthmus-node` are made and deleted.
+//! `labeled`, `mixed`, `restricted`, `limited`, `legacy`, `opaque`, `isthmus-system` and `isthmus-node` are made and
+//! deleted.
 //!
 //! The clusters are joined once. Tests that stay in different namespaces run at the same time, and the others alone.
 
@@ -36,7 +37,7 @@ mod tenancy;
 
 use std::process::Stdio;
 
-use isthmus_tests::harness::{HANG_GUARD, wait_for, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, wait_for, wait_for_ok, wait_until};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -284,6 +285,16 @@ impl Kubernetes {
         String::from_utf8(output.stdout).expect("text")
     }
 
+    /// Waits until `isthmus check` prints `words` and succeeds. It rightly fails while a stalled gateway is not ready.
+    async fn wait_for_warning(&self, words: &str) {
+        wait_for_ok(words, async || {
+            let output = self.command(crate::federation::binary(), ["check"]).output().await.expect("it ran");
+            let warns = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(words);
+            if warns { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+
     async fn shell(&self, script: &str, arguments: &[&str]) -> String {
         let mut shell = Command::new("sh");
         shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context]).args(arguments);
@@ -399,6 +410,9 @@ impl Kubernetes {
             "labeled",
             "mixed",
             "restricted",
+            "limited",
+            "legacy",
+            "opaque",
             "isthmus-system",
             "isthmus-node",
         ];

@@ -102,8 +102,10 @@ impl Kubernetes {
 
     /// The pods that answer at a service's port.
     async fn connect(&self, name: &str, port: u16) -> Vec<String> {
-        let mut answers = self.in_client(&format!("python3 -c '{CONNECT}' {} {port}", host(name))).await;
-        assert_eq!(answers.len(), 10, "{name}:{port} from {}", self.context);
+        // Each gateway and kube-proxy learn of a new service by themselves.
+        let connect = format!("python3 -c '{CONNECT}' {} {port} || true", host(name));
+        let ten_answers = async || Some(self.in_client(&connect).await).filter(|answers| answers.len() == 10);
+        let mut answers = wait_for(&format!("{name}:{port} from {}", self.context), ten_answers).await;
         answers.sort();
         answers.dedup();
         answers
@@ -207,7 +209,8 @@ async fn one_exporter(east: &Kubernetes, west: &Kubernetes) {
         let address = spec["ips"][0].as_str().expect("an address").to_owned();
         let name = host("alone");
         wait_until("its name", async || cluster.resolve("A", &name).await == [address.clone()]).await;
-        assert_eq!(cluster.resolve("SRV", &name).await, ["0", "0", "42", &format!("{name}.")]);
+        let record = ["0", "0", "42", &format!("{name}.")];
+        wait_until("its port", async || cluster.resolve("SRV", &name).await == record).await;
         let own = cluster.get("mcs", "service/alone", ".spec.clusterIP").await;
         assert_eq!(cluster.resolve("A", "alone.mcs.svc.cluster.local").await, [own]);
         let answers = cluster.connect("alone", 42).await;

@@ -1,5 +1,6 @@
 //! Diagnoses agree with real calls, and their advice works.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use isthmus_tests::harness::wait_until;
@@ -8,6 +9,7 @@ use super::{CALLS_TO_REACH_BOTH_GATEWAYS, Clusters, Scope};
 use crate::advice::run_printed_commands;
 
 const NAME: &str = "late.mesh.svc.clusterset.local";
+const GATEWAY_DNS: &str = "isthmus-dns.isthmus-system";
 const MISTAKES: &str = "
 apiVersion: v1
 kind: Service
@@ -60,6 +62,13 @@ async fn misconfigurations_are_diagnosed_and_suggested_commands_fix_them() {
     east.wait_for_cli_output(&["explain", "books/client", NAME], "DNS answers").await;
     let exports = async || east.kubectl(["-n", "mesh", "get", "serviceexport", "late"], "").await;
     wait_until("the export's state", async || exports().await.contains("Exported")).await;
+    // Once both gateways know the name, no cache may still deny it.
+    let lookups =
+        format!("for _ in $(seq {CALLS_TO_REACH_BOTH_GATEWAYS}); do dig +short @{GATEWAY_DNS} {NAME}; done; true");
+    let ask_gateways = ["-n", "books", "exec", "deployment/reviews", "--", "sh", "-c", &lookups];
+    let is_address = |line: &&str| line.parse::<Ipv4Addr>().is_ok();
+    let addresses = async || east.kubectl(ask_gateways, "").await.lines().filter(is_address).count();
+    wait_until("the name at both gateways", async || addresses().await == CALLS_TO_REACH_BOTH_GATEWAYS).await;
     assert_eq!(unresolved(NAME).await, 0);
 
     // The client in `mesh` has a sidecar, and the one in `books` has none.

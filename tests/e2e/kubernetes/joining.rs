@@ -153,8 +153,7 @@ async fn export_conflict_is_reported_in_both_clusters_and_the_older_export_wins(
         cluster.wait_for_condition("Conflict").await;
         assert_eq!(cluster.get("books", "serviceimport/reviews", ".spec.ports[*].port").await, "9080");
     }
-    let found = east.isthmus(["check"]).await;
-    assert!(found.contains("ServiceExport books/reviews: Conflict=True"), "{found}");
+    east.wait_for_warning("ServiceExport books/reviews: Conflict=True").await;
     west.apply(&REVIEWS.replace("shop", "books")).await;
     let conflict = ".status.conditions[?(@.type==\"Conflict\")].status";
     let agrees = async || east.get("books", "serviceexport/reviews", conflict).await != "True";

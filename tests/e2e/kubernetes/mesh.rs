@@ -91,8 +91,7 @@ async fn unchanged_applications_call_each_other_over_mutual_tls() {
     assert!(found.contains("there is no Service mesh/rewievs"), "{found}");
     // A client without a sidecar.
     east.call("books", "http://reviews.mesh:9080/").await;
-    let named = "mesh/default was called in plaintext within the last hour, by books/client";
-    wait_until("a report of it", async || east.isthmus(["check"]).await.contains(named)).await;
+    east.wait_for_warning("mesh/default was called in plaintext within the last hour, by books/client").await;
     east.delete(FURTHER_ROUTES).await;
     east.unroute().await;
 }

@@ -185,7 +185,7 @@ async fn namespace_label_exports_services_and_export_problems_are_reported() {
     west.delete(&web("http")).await;
 
     west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name=true"]).await;
-    let named = "curl -s http://reviews.books.us-west.cluster.clusterset.local:9080/ || true";
+    let named = "curl -sf -m 5 http://reviews.books.us-west.cluster.clusterset.local:9080/ || true";
     for namespace in ["books", "mesh"] {
         let caller =
             wait_for(named, async || Some(east.exec(namespace, "client", named).await).filter(|said| !said.is_empty()));
