@@ -8,7 +8,7 @@ loop := "CARGO_INCREMENTAL=1 cargo test --workspace"
 
 # The quick loop: unit tests and those within one process; `just test dns` runs the ones with this word in their name
 test FILTER="":
-    {{loop}} --lib --test cli --test data_plane --test federation --test live --test tidy --test wire -- {{FILTER}}
+    {{loop}} --lib --test cli --test data_plane --test federation --test live --test tidy --test view --test wire -- {{FILTER}}
 
 # Tests with real processes, and those of the program that runs plug-ins; `just e2e failover` runs some, `just e2e paths --ignored` some with needs
 e2e *ARGS:
@@ -130,7 +130,7 @@ sim-overload SCENARIO SEED:
 
 # All scenarios with several seeds, and those of the limiter alone with many
 sim-overload-nightly SEEDS="4":
-    SIM_SEEDS=100 cargo test --workspace --lib decision::overload
+    SIM_SEEDS=100 cargo test --workspace --lib overload::tests
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::overload -- --ignored --nocapture
 
 # Routine work under calls that must neither fail nor move, for about so many minutes (root; tests/README.md)

@@ -30,10 +30,10 @@ use std::time::{Duration, SystemTime};
 
 use attempts::{AttachAttempts, AuthMethod, ControlAddr};
 use isthmus_identity::{BearerToken, CertificateTerm, LiveIdentity, clock};
-use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::value::digest::Digest;
+use isthmus_model::view::LookupKey;
 use isthmus_model::view::{Site, View};
 pub use modules::GatewayModules;
 use modules::ModuleClient;

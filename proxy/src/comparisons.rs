@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use isthmus_model::decision::comparison::{
-    CallOutcome, CallSample, Comparison, ComparisonKey, ComparisonReport, Group,
-};
+use isthmus_decision::comparison::{CallOutcome, CallSample, Comparison, ComparisonKey, ComparisonReport, Group};
 use isthmus_model::name::ClusterName;
 use isthmus_wire::comparison::REPORTS_MAX;
 use parking_lot::{Mutex, MutexGuard};

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use isthmus_model::decision::affinity::score;
+use isthmus_model::service::affinity::score;
 use isthmus_tests::bench::{Demo, Quantity, Report, run};
 use isthmus_tests::harness::{Loopback, Process, Spawn, http, isthmus};
 use serde_json::json;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use isthmus_identity::tls::dial::DIAL_TIMEOUT;
-use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::view::LookupKey;
 use isthmus_model::view::{Coverage, Extent, Service};
 use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::metrics;

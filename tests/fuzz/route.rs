@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bolero::generator::*;
-use isthmus_model::decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, plan};
+use isthmus_decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, plan};
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarId};

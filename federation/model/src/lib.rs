@@ -10,15 +10,13 @@
 //! | [`registry`], [`rules`] | the state that Raft replicates; the routes and policies that stay in a cluster |
 //! | [`catalog`], [`health`] | a cluster's services and rules; the reports that gateways exchange outside Raft |
 //! | [`view`] | the state that a data plane reads |
-//! | [`access`], [`decision`] | who may call; where a call goes, and whether it waits |
-//! | [`links`] | the peers that a gateway watches, and the paths to them |
+//! | [`access`], [`links`] | who may call; the peers that a gateway watches, and the paths to them |
 //!
 //! Time and randomness are arguments: a [`registry::command::RegistryEntry`] carries its own timestamp, and a route is
 //! given its random number. Every decision can therefore be replayed.
 
 pub mod access;
 pub mod catalog;
-pub mod decision;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod health;

@@ -1,5 +1,6 @@
 //! Local services and their exports: ports, endpoints and settings.
 
+pub mod affinity;
 mod export_to;
 pub mod headless;
 mod health_check;

@@ -16,6 +16,7 @@ mod extent;
 mod history;
 mod ingress;
 mod instances;
+mod lookup;
 mod policies;
 mod remote;
 mod residency;
@@ -55,6 +56,7 @@ pub use extent::{ClusterIps, DerivedService, Extent, NamedCluster};
 pub use history::ReadinessHistory;
 pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, IngressPortName, IngressPorts};
 pub use instances::AliasedInstance;
+pub use lookup::{Lookup, LookupKey};
 pub use policies::PolicyTarget;
 pub use remote::{GatewayEndpoint, RemoteBackend, RemoteCluster};
 pub use residency::{Confinement, ResidencyVerdict};
@@ -461,6 +463,3 @@ fn names_at(local_instances: &OrdMap<Home, ()>, address: IpAddr) -> impl Iterato
     let there = local_instances.range((address, None)..).map(|((home, name), ())| (home, name));
     there.take_while(move |(home, _)| **home == address).filter_map(|(_, name)| name.as_ref())
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,6 @@
 //! Conversion of the reports in which data planes compare clusters.
 
-use isthmus_model::decision::comparison::{ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
+use isthmus_decision::comparison::{ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
 
 use crate::error::WireError;
 use crate::field::{self, clamp_to};

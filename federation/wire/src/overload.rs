@@ -1,6 +1,6 @@
 //! Conversion of the reports about overloaded instances.
 
-use isthmus_model::decision::overload::OverloadReport;
+use isthmus_decision::overload::OverloadReport;
 
 use crate::error::WireError;
 use crate::field::{self, clamp_to};

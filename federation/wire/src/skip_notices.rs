@@ -1,6 +1,6 @@
 //! Conversion of a data plane's notices about the clusters that its calls skip.
 
-use isthmus_model::decision::plan::standby::{SkipNotice, SkipReason};
+use isthmus_decision::plan::standby::{SkipNotice, SkipReason};
 use isthmus_model::name::ClusterName;
 
 use crate::error::WireError;

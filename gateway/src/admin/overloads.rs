@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api as api;
-use isthmus_model::decision::overload::OverloadReport;
+use isthmus_decision::overload::OverloadReport;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::exports::ExportsByCluster;

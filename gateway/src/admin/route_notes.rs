@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::decision::affinity::portable_hash;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::http::{HttpRoute, RouteRule};
+use isthmus_model::service::affinity::portable_hash;
 use serde::{Deserialize, Serialize};
 
 use super::remote::PeerQuery;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use isthmus_api as api;
-use isthmus_model::decision::comparison::{self, MovedTraffic};
+use isthmus_decision::comparison::{self, MovedTraffic};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_api::time::moment;
 use isthmus_api::{Event, Severity};
 use isthmus_config::kube::{MANAGER, NAMESPACE};
-use isthmus_model::decision::affinity::score;
+use isthmus_model::service::affinity::score;
 use k8s_openapi::api::core::v1::{Event as KubeEvent, Service};
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error, Resource};

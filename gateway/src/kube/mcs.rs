@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use isthmus_config::kube::{MANAGER, NAMESPACE, OWNED};
+use isthmus_decision::plan::plan as plan_calls;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::plan::plan as plan_calls;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::exports::Exports;

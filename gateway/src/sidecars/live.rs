@@ -26,7 +26,7 @@ use first_seen::FirstSeen;
 use history::{EDGE_STEPS, OPERATION_STEPS, TrafficHistory};
 pub use history::{Lookback, Observed, PRESENT, STEP, STEPS};
 use isthmus_api::Event;
-use isthmus_model::decision::plan::standby::SkipNotice;
+use isthmus_decision::plan::standby::SkipNotice;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{CallCounts, Edge};
 use isthmus_model::value::time::UnixMillis;

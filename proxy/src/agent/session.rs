@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{CLOCK_SKEW, PrivateKey, clock};
-use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Epoch;
 use isthmus_model::rules;
+use isthmus_model::view::LookupKey;
 use isthmus_model::view::Site;
 use isthmus_wire::control::{self, Ask, FromGateway, FromSidecar, from_gateway, from_sidecar};
 use isthmus_wire::quota;

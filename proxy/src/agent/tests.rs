@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use gateway::{FakeGateway, Federation, LIFETIME, Seen};
-use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::{NamespacedName, ServiceName};
 use isthmus_model::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::service::{AppProtocol, ServicePort};
+use isthmus_model::view::Lookup;
 use isthmus_model::view::Service;
 use isthmus_tests::harness::HANG_GUARD;
 use tokio::sync::watch;

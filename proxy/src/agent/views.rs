@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::TrustBundle;
-use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::registry::Epoch;
 use isthmus_model::registry::departure::DepartureTimes;
 use isthmus_model::value::digest::Digest;
+use isthmus_model::view::LookupKey;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_wire::control::{self, Ask};
 use isthmus_wire::view::{self, QUESTIONS_PER_SIDECAR_MAX};
@@ -227,7 +227,7 @@ mod tests {
     use std::time::SystemTime;
 
     use isthmus_identity::RootAuthority;
-    use isthmus_model::decision::plan::LookupKey;
+    use isthmus_model::view::LookupKey;
 
     use super::*;
     use crate::upstream::balance::tests::{service, view_of};

@@ -77,8 +77,8 @@ pub(super) async fn sweep_tables(plane: Weak<DataPlaneState>) {
 mod tests {
     use std::collections::HashSet;
 
+    use isthmus_decision::overload::Arrival;
     use isthmus_identity::tls::LiveIdentity;
-    use isthmus_model::decision::overload::Arrival;
     use isthmus_model::service::ConcurrencyLimit;
     use prometheus_client::registry::Registry;
     use tokio::task::yield_now;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, uri};
-use isthmus_model::decision::overload::Criticality;
+use isthmus_decision::overload::Criticality;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::http::Scheme;
 use smallvec::SmallVec;

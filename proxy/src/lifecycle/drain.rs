@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::{Method, Request};
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::Endpoint;

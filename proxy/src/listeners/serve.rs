@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use http::{Request, StatusCode};
 use isthmus_model::access::membership::services_at;
-use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
+use isthmus_model::view::Lookup;
 use isthmus_settings::sidecar::INBOUND_PORT;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;

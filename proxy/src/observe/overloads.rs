@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 
-use isthmus_model::decision::overload::{Criticality, OverloadReport};
+use isthmus_decision::overload::{Criticality, OverloadReport};
 use isthmus_model::name::ServiceName;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;

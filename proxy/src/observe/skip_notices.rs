@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use isthmus_model::decision::plan::standby::SkipNotice;
+use isthmus_decision::plan::standby::SkipNotice;
 use isthmus_wire::skip_notices::NOTICES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use http::header::SET_COOKIE;
 use http::{HeaderValue, Request, Response};
-use isthmus_model::decision::affinity::portable_hash;
 use isthmus_model::rules::traffic::Affinity;
+use isthmus_model::service::affinity::portable_hash;
 use isthmus_model::view::Service;
 
 use super::authenticate::{cookie_values, parameter_values};

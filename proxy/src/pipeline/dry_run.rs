@@ -12,7 +12,7 @@ use http::header::HOST;
 use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use isthmus_model::decision::plan::{UpstreamKey, cluster_shares};
+use isthmus_decision::plan::{UpstreamKey, cluster_shares};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::http::{MatchedRule, RouteAction, RouteBackend, RouteRule, WEIGHT_MAX};
 use isthmus_model::service::AppProtocol;

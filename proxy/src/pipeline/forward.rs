@@ -21,7 +21,7 @@ pub(super) use attempt::{AttemptError, check_delivery};
 pub(super) use direct::CallAuthorizers;
 use http::{Response, StatusCode};
 use http_body::Body as _;
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ClusterName;
 use isthmus_model::rules::http::RouteRule;
 use isthmus_model::rules::server_tls::ServerTls;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::header::{CACHE_CONTROL, Entry, HOST};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
-use isthmus_model::decision::plan::has_healthy_instance;
+use isthmus_decision::plan::has_healthy_instance;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http as rules;
 use isthmus_model::rules::http::{RouteAction, RouteRule, RouteTable};

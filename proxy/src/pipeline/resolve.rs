@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use http::header::HOST;
-use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::service::headless::InstanceName;
+use isthmus_model::view::Lookup;
 use isthmus_model::view::{Extent, View};
 
 use super::context::{Connection, ConnectionScope, Error, Exchange, ListenerRole, ServiceDestination};

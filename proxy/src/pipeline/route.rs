@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use http::{HeaderValue, Request, StatusCode};
-use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules;
 use isthmus_model::rules::authentication::VerifiedJwt;
@@ -18,6 +17,7 @@ use isthmus_model::rules::path::RequestPath;
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
+use isthmus_model::view::Lookup;
 
 use super::context::{Error, ServiceDestination};
 use super::external::ExternalCall;

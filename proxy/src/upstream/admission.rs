@@ -11,7 +11,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::overload::{Admission, AdmissionTicket, Arrival, Ending, Limiter, WaiterId};
+use isthmus_decision::overload::{Admission, AdmissionTicket, Arrival, Ending, Limiter, WaiterId};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::ConcurrencyLimit;
 use parking_lot::{Mutex, RwLock};

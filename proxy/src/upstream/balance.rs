@@ -28,10 +28,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
-use isthmus_model::decision::affinity::portable_address_hash;
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Topology;
+use isthmus_model::service::affinity::portable_address_hash;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;

@@ -1,7 +1,7 @@
 //! Watches whether the instances in front of which this data plane stands complete calls, and reports that to callers.
 //!
 //! Only services that may have a standby are watched. A cancelled request shows no completion, so a few of those that
-//! callers abandon stay open as witnesses. The rules are in [`isthmus_model::decision::progress`].
+//! callers abandon stay open as witnesses. The rules are in [`isthmus_decision::progress`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
-use isthmus_model::decision::progress::{CallProfile, ProgressRecord, ProgressReport, is_witness};
+use isthmus_decision::progress::{CallProfile, ProgressRecord, ProgressReport, is_witness};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::access::reauthorization::{RoutedDestination, crossed_border};
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};

@@ -19,17 +19,18 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &str); 20] = [
+const ALLOWED: [(&str, &str); 21] = [
     ("isthmus-model", ""),
+    ("isthmus-decision", "model"),
     ("isthmus-runtime", "model"),
-    ("isthmus-wire", "model"),
+    ("isthmus-wire", "model decision"),
     ("isthmus-identity", "model runtime"),
     ("isthmus-settings", "model"),
     ("isthmus-kubeconfig", ""),
     ("isthmus-sources", "model kubeconfig"),
     ("isthmus-resolver", ""),
     ("isthmus-dns", "model settings resolver"),
-    ("isthmus-proxy", "model runtime wire identity settings resolver"),
+    ("isthmus-proxy", "model decision runtime wire identity settings resolver"),
     ("isthmus-wasm", "wire"),
     ("isthmus-federation", "model runtime wire identity settings"),
     ("isthmus-api", "model identity"),
@@ -37,7 +38,7 @@ const ALLOWED: [(&str, &str); 20] = [
     ("isthmus-cli", "api config model runtime identity settings kubeconfig sources federation"),
     (
         "isthmus-gateway",
-        "api config model runtime wire identity settings kubeconfig sources resolver dns proxy federation",
+        "api config model decision runtime wire identity settings kubeconfig sources resolver dns proxy federation",
     ),
     ("isthmus-demo", "api cli config identity model proxy settings sources"),
     ("isthmus", "cli gateway proxy demo"),
@@ -246,9 +247,10 @@ fn crates_depend_only_on_allowed_crates() {
         for dependency in package["dependencies"].as_array().expect("a list") {
             let to = dependency["name"].as_str().expect("a dependency has a name");
             // As a dev-dependency, a crate may use the test kit, and itself with another feature. The packages of the
-            // end-to-end tests and of the data plane's tests may use any crate.
+            // end-to-end tests and of the data plane's tests may use any crate. The tests of the view ask for its plans.
             let may_use = ["isthmus-tests", name].contains(&to) || ["isthmus", "isthmus-tests"].contains(&name);
-            let for_tests = dependency["kind"] == "dev" && may_use;
+            let is_for_plans = (name, to) == ("isthmus-model", "isthmus-decision");
+            let for_tests = dependency["kind"] == "dev" && (may_use || is_for_plans);
             if allowed_table_has(to) && !allowed.split(' ').any(|one| to == format!("isthmus-{one}")) && !for_tests {
                 offenders.push(format!("{name} -> {to}"));
             }

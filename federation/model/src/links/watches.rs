@@ -15,17 +15,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use super::paths::ATTACHMENTS_MAX;
-use crate::decision::plan::plan;
 use crate::health::{PeerHealth, Reach, WatchTerms};
 use crate::name::ClusterName;
 use crate::name::locality::Proximity;
 use crate::registry::node::NodeId;
 use crate::registry::token::ClusterRole;
-use crate::service::Capacity;
-use crate::view::{RemoteBackend, Service};
 
 /// The target number of working hubs per gateway.
 const HUBS_TARGET: usize = 2;
@@ -43,9 +39,6 @@ const FAST_WATCHES_MAX: usize = 64;
 const FALLBACK_WATCHES_MAX: usize = 16;
 const FALLBACK_WATCHES_PENDING_MAX: usize = 4;
 const FALLBACK_WATCHES_DOWN_MAX: usize = 4;
-
-/// The number of failover clusters that are watched per service, in addition to the clusters that serve its calls.
-const FAILOVER_CLUSTERS_MAX: usize = 3;
 
 /// How completely the hubs' reports cover a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,50 +254,6 @@ fn fallback_watches(mut unreported: Vec<&WatchCandidate<'_>>) -> Vec<NodeId> {
     let (up, untried): (Vec<_>, Vec<_>) = others.into_iter().partition(|other| other.health.has_health_stream());
     let alive = up.into_iter().chain(untried.into_iter().take(FALLBACK_WATCHES_PENDING_MAX)).take(FALLBACK_WATCHES_MAX);
     alive.chain(down.into_iter().take(FALLBACK_WATCHES_DOWN_MAX)).map(|other| other.id).collect()
-}
-
-/// Returns the clusters to watch for a called service: the first clusters in its failover order, and a few clusters
-/// with no gateway known to be up. Active sites that data residency excludes are watched too, because only a current
-/// report opens their standby.
-#[must_use]
-pub fn failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
-    let of_subsets = service.subsets.values().flat_map(|subset| &subset.confinement);
-    let active_sites: BTreeSet<&ClusterName> =
-        service.confinement.iter().chain(of_subsets).flat_map(|confinement| &confinement.active_sites).collect();
-
-    let mut clusters = callable_failover_clusters(service);
-    clusters.extend(active_sites.into_iter().take(FAILOVER_CLUSTERS_MAX).cloned());
-    clusters
-}
-
-fn callable_failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
-    if service.remotes.len() <= FAILOVER_CLUSTERS_MAX {
-        return service.remotes.iter().map(|remote| remote.cluster.name.clone()).collect();
-    }
-    let has_no_gateway_up =
-        |remote: &&RemoteBackend| !remote.cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
-    let recovered = |remote: &RemoteBackend| {
-        let mut remote = RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() };
-        Arc::make_mut(&mut remote.cluster).gateways.values_mut().for_each(|gateway| gateway.reach = Reach::Up);
-        remote
-    };
-    let if_recovered = Service {
-        remotes: service.remotes.iter().filter(has_no_gateway_up).map(recovered).collect(),
-        ..service.clone()
-    };
-    [service, &if_recovered].into_iter().flat_map(first_failover_clusters).collect()
-}
-
-fn first_failover_clusters(service: &Service) -> BTreeSet<ClusterName> {
-    let mut clusters = BTreeSet::new();
-    let levels = service.ports.iter().flat_map(|port| plan(service, port.port, None, |_| true).levels);
-    for destination in levels.flat_map(|level| level.destinations) {
-        clusters.extend(destination.cluster().cloned());
-        if clusters.len() == FAILOVER_CLUSTERS_MAX {
-            break;
-        }
-    }
-    clusters
 }
 
 #[cfg(test)]

@@ -249,7 +249,8 @@ impl Service {
 
     /// Whether calls may reach the local instances. Only a cluster that exports a service contributes instances to it
     /// (KEP-1645), but a service that no cluster exports is still available within its own cluster.
-    pub(crate) fn offers_local_instances(&self) -> bool {
+    #[must_use]
+    pub fn offers_local_instances(&self) -> bool {
         self.exported_here || !self.federated
     }
 
@@ -469,7 +470,9 @@ impl Service {
         self.steering.as_deref().filter(|_| self.is_split_across_clusters())
     }
 
-    pub(crate) fn is_split_across_clusters(&self) -> bool {
+    /// Whether calls are divided among clusters: they name neither one cluster nor one instance.
+    #[must_use]
+    pub fn is_split_across_clusters(&self) -> bool {
         self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
     }
 

@@ -1,4 +1,4 @@
-//! The shares, priorities and evacuations that split a service's calls among clusters. `decision::plan` applies them.
+//! The shares, priorities and evacuations that split a service's calls among clusters. The plan applies them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct Steering {
     /// Whether local instances are preferred regardless of other clusters' shares and priorities. No member can divert
     /// a cluster's calls from its local instances, unless that cluster or an export rule allows it.
     pub prefers_local: bool,
-    /// The longest time that an export states for [`standby_delay`](crate::decision::plan::standby::standby_delay).
+    /// The longest time that an export states for the delay of its standbys.
     pub standby_after: Option<Duration>,
     /// The number of the local cluster's gateways. Set only on gateways, for services that fail over.
     pub gateway_count: usize,
@@ -96,7 +96,8 @@ impl Steering {
 
 impl Service {
     /// The delay of its standbys, without the part that depends on round trips.
-    pub(crate) fn stated_standby_delay(&self) -> Duration {
+    #[must_use]
+    pub fn stated_standby_delay(&self) -> Duration {
         self.steering().and_then(|steering| steering.standby_after).unwrap_or(STANDBY_AFTER_DEFAULT)
     }
 }

@@ -1,7 +1,7 @@
 //! Summaries: the health reports that hubs forward. The originating gateway signs each summary, so a hub can withhold
 //! but not alter it.
 
-use isthmus_model::decision::plan::OVERPROVISIONING_PERMILLE;
+use isthmus_decision::plan::OVERPROVISIONING_PERMILLE;
 use isthmus_model::health::{PeerHealth, SignedSummary};
 use isthmus_model::service::Capacity;
 use isthmus_model::service::selection::{Variant, Variants};

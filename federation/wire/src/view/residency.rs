@@ -64,9 +64,10 @@ fn decode_clusters(path: &'static str, names: &[String]) -> Result<BTreeSet<Clus
 mod tests {
     use std::collections::BTreeMap;
 
-    use isthmus_model::decision::plan::{Lookup, plan};
+    use isthmus_decision::plan::plan;
     use isthmus_model::rules::traffic::TrafficPolicy;
     use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
+    use isthmus_model::view::Lookup;
     use isthmus_model::view::{Coverage, Extent, Members, Service, View};
     use prost::Message;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::plan::WHOLE;
+use isthmus_decision::plan::WHOLE;
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::service::TrafficClaim;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_api::{EventKey, EventKind, Severity};
-use isthmus_model::decision::comparison::MovedTraffic;
-use isthmus_model::decision::plan::cluster_shares;
-use isthmus_model::decision::plan::standby::{SkipNotice, SkipReason, decide_standby};
+use isthmus_decision::comparison::MovedTraffic;
+use isthmus_decision::plan::cluster_shares;
+use isthmus_decision::plan::standby::{SkipNotice, SkipReason, decide_standby};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::view::Service;
 use tokio::time::Instant;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_api::{EventKey, EventKind, Severity};
-use isthmus_model::decision::plan::standby::decide_standby;
-use isthmus_model::decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
+use isthmus_decision::plan::standby::decide_standby;
+use isthmus_decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, TrafficClaim};

@@ -1,7 +1,7 @@
 //! Finds the route that applies to a call, and the rule that splits traffic among clusters.
 
 use isthmus_api::{EntryPoint, ExplainRequest};
-use isthmus_model::decision::plan::deciding_rule;
+use isthmus_decision::plan::deciding_rule;
 use isthmus_model::rules::http::{HttpRoute, RoutableRequest, RouteRule};
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::view::Confinement;

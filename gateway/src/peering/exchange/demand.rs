@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::links::watches::{WatchDemand, failover_clusters};
+use isthmus_decision::plan::failover_clusters;
+use isthmus_model::links::watches::WatchDemand;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::View;
 use isthmus_runtime::grid::sleep_about;

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use isthmus_api::Proxy;
+use isthmus_decision::comparison::MovedTraffic;
+use isthmus_decision::overload::OverloadReport;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
 use isthmus_model::access::membership::may_call;
-use isthmus_model::decision::comparison::MovedTraffic;
-use isthmus_model::decision::overload::OverloadReport;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};

@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::{
-    ComparisonKey, ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally,
-};
+use isthmus_decision::comparison::{ComparisonKey, ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_proxy::DataPlane;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::overload::OverloadReport;
+use isthmus_decision::overload::OverloadReport;
 use isthmus_proxy::DataPlane;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

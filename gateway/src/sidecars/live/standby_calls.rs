@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use isthmus_model::decision::plan::standby::SkipNotice;
+use isthmus_decision::plan::standby::SkipNotice;
 use tokio::time::Instant;
 
 /// How long a notice describes the present. A data plane repeats it every second while such calls continue.

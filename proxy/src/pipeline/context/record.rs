@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use futures_util::future::BoxFuture;
 use http::header::UPGRADE;
 use http::{Method, Request, Response, Version};
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_decision::plan::UpstreamKey;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::header::{CONTENT_LENGTH, USER_AGENT};
 use http::{Response, StatusCode};
-use isthmus_model::decision::overload::{Arrival, ClientKey, Criticality, Ending};
+use isthmus_decision::overload::{Arrival, ClientKey, Criticality, Ending};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::Service;
 

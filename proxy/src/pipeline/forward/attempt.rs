@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::{Response, StatusCode, uri};
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Service, Site};
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};

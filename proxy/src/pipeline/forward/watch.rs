@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
-use isthmus_model::decision::plan::standby::has_standby;
+use isthmus_decision::plan::standby::has_standby;
 use isthmus_model::view::Service;
 use tokio::time::Instant;
 

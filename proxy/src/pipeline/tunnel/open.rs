@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
 use isthmus_wire::observe::Cause;
 use tokio::io::AsyncRead;

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use isthmus_model::decision::affinity::score;
-use isthmus_model::decision::overload::{Arrival, OverloadReport};
+use isthmus_decision::overload::{Arrival, OverloadReport};
 use isthmus_model::name::ServiceName;
+use isthmus_model::service::affinity::score;
 
 use crate::observe::overloads::Overload;
 

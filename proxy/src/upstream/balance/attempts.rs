@@ -27,7 +27,7 @@ pub use engine::ATTEMPTS_MAX;
 use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryCost};
 pub(crate) use engine::{AttemptPolicy, RetrySafety};
 pub(crate) use failure::{AttemptFailure, Delivery};
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_decision::plan::UpstreamKey;
 use rank::Ranking;
 use tokio::time::{Instant, sleep_until};
 

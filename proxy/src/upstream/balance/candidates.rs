@@ -3,10 +3,10 @@
 use std::hash::Hash;
 use std::sync::Arc;
 
-use isthmus_model::decision::affinity::weighted_score;
-use isthmus_model::decision::comparison::Group;
-use isthmus_model::decision::plan::Upstream;
+use isthmus_decision::comparison::Group;
+use isthmus_decision::plan::Upstream;
 use isthmus_model::rules::traffic::Warmup;
+use isthmus_model::service::affinity::weighted_score;
 use tokio::time::Instant;
 
 use super::load::UpstreamState;

@@ -5,12 +5,12 @@
 //! is ejected.
 //!
 //! That ejection opens no standby, because a busy destination is slower than others too. A standby needs the stronger
-//! evidence of [`isthmus_model::decision::progress`].
+//! evidence of [`isthmus_decision::progress`].
 
 use std::time::Duration;
 
 use http::{Method, Uri};
-use isthmus_model::decision::progress::CallProfile;
+use isthmus_decision::progress::CallProfile;
 use tokio::time::Instant;
 
 /// A destination is suspected of hanging after this many abandoned calls, if it has sent no response for

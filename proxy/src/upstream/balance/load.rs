@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
-use isthmus_model::decision::progress::ProgressRecord;
+use isthmus_decision::plan::UpstreamKey;
+use isthmus_decision::progress::ProgressRecord;
 use isthmus_model::rules::traffic::Warmup;
 use parking_lot::Mutex;
 use tokio::time::Instant;

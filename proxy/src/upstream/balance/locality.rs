@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use ejection::EjectionLimit;
 use http::uri::Authority;
-use isthmus_model::decision::affinity::score;
-use isthmus_model::decision::overload::Criticality;
-use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
+use isthmus_decision::overload::Criticality;
+use isthmus_decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::Topology;
+use isthmus_model::service::affinity::score;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};

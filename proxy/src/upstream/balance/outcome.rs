@@ -1,7 +1,7 @@
 //! The ways in which a call can end, and the meaning of each for the health of its destination.
 
 use http::{Response, StatusCode};
-use isthmus_model::decision::comparison::CallOutcome;
+use isthmus_decision::comparison::CallOutcome;
 use tokio::time::Instant;
 
 use super::hangs::CallKind;

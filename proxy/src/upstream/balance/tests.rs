@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_decision::plan::UpstreamKey;
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarGroups, SidecarId};

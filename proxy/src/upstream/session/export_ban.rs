@@ -2,7 +2,7 @@
 //! service, so ending it ends exactly the forbidden calls, of any kind, and a call needs no check of its own.
 
 use isthmus_model::access::reauthorization::{ExportBan, FORBIDDEN_GRACE, export_ban};
-use isthmus_model::decision::plan::LookupKey;
+use isthmus_model::view::LookupKey;
 use tokio::time::Instant;
 
 use super::{PoolState, SessionPoolKey};

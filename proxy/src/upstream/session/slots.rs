@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
+use isthmus_decision::plan::{PathKey, Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 

@@ -5,7 +5,7 @@ use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::Upstream;
+use isthmus_decision::plan::Upstream;
 use tokio::time::{Instant, sleep};
 
 use super::{DialState, Lease, PoolState, Session, SessionPool, SessionPoolKey, SessionTarget};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isthmus_api as api;
-use isthmus_model::decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, deciding_rule, plan};
+use isthmus_decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, deciding_rule, plan};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
@@ -223,7 +223,7 @@ fn count<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> u32 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use isthmus_model::decision::plan::Priority;
+    use isthmus_decision::plan::Priority;
 
     use super::*;
 

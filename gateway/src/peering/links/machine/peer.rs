@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::timers::QUIET_HEARTBEAT;
-use isthmus_model::decision::affinity::score;
 use isthmus_model::health::{PeerHealth, Reach, WatchTerms};
 use isthmus_model::registry::node::{Contact, NodeId};
+use isthmus_model::service::affinity::score;
 use isthmus_model::value::round_trip::RoundTrip;
 use tokio::time::Instant;
 

@@ -12,11 +12,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::header::HOST;
 use http::{HeaderValue, Request, StatusCode};
-use isthmus_model::decision::failback::open_calls::{
-    ACTIVE_SITE_STABLE_AFTER, FAILBACK_DEADLINE, is_uncallable_site_back,
-};
-use isthmus_model::decision::plan::Upstream;
-use isthmus_model::decision::plan::standby::{SkipNotice, SkipReason, paths_to_instances};
+use isthmus_decision::failback::open_calls::{ACTIVE_SITE_STABLE_AFTER, FAILBACK_DEADLINE, is_uncallable_site_back};
+use isthmus_decision::plan::Upstream;
+use isthmus_decision::plan::standby::{SkipNotice, SkipReason, paths_to_instances};
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::StandbyConnections;
 use isthmus_model::view::Service;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use isthmus_model::decision::failback::open_calls::FAILBACK_DEADLINE;
+use isthmus_decision::failback::open_calls::FAILBACK_DEADLINE;
 use isthmus_runtime::delegate_write;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

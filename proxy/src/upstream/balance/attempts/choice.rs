@@ -11,7 +11,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::{Method, Uri};
-use isthmus_model::decision::plan::{PathKey, UpstreamKey};
+use isthmus_decision::plan::{PathKey, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::view::{Service, Site};
 use tokio::sync::Notify;

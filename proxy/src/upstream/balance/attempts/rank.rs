@@ -1,8 +1,8 @@
 //! Ranks each attempt for the case that its destination is overloaded.
 
-use isthmus_model::decision::comparison::Group;
-use isthmus_model::decision::overload::Criticality;
-use isthmus_model::decision::plan::WHOLE;
+use isthmus_decision::comparison::Group;
+use isthmus_decision::overload::Criticality;
+use isthmus_decision::plan::WHOLE;
 
 use super::{Attempts, Destinations};
 use crate::upstream::balance::Pick;

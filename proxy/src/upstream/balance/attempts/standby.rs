@@ -4,8 +4,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
-use isthmus_model::decision::plan::standby::{decide_standby, has_standby, standby_delay};
+use isthmus_decision::plan::UpstreamKey;
+use isthmus_decision::plan::standby::{decide_standby, has_standby, standby_delay};
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant, sleep};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use isthmus_model::decision::affinity::portable_group;
-use isthmus_model::decision::plan::AffinityTable;
+use isthmus_decision::plan::AffinityTable;
+use isthmus_model::service::affinity::portable_group;
 use isthmus_model::view::Service;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use isthmus_model::decision::comparison::scope;
+use isthmus_decision::comparison::scope;
 use isthmus_model::rules::traffic::OutlierDetection;
 use isthmus_model::view::Service;
 use tokio::time::Instant;

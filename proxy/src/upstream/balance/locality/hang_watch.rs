@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::Request;
-use isthmus_model::decision::plan::standby::standby_delay;
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
-use isthmus_model::decision::progress::{CallProfile, ProgressRecord, ProgressReport};
+use isthmus_decision::plan::standby::standby_delay;
+use isthmus_decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::progress::{CallProfile, ProgressRecord, ProgressReport};
 use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::CallOutcome;
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
-use isthmus_model::decision::progress::{CallProfile, ProgressRecord};
+use isthmus_decision::comparison::CallOutcome;
+use isthmus_decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::progress::{CallProfile, ProgressRecord};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use tokio::time::Instant;

@@ -7,12 +7,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::{Group, scope};
-use isthmus_model::decision::failback::{FailbackShares, limit_failback};
-use isthmus_model::decision::plan::standby::decide_standby;
-use isthmus_model::decision::plan::{
-    AffinityTable, LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan,
-};
+use isthmus_decision::comparison::{Group, scope};
+use isthmus_decision::failback::{FailbackShares, limit_failback};
+use isthmus_decision::plan::standby::decide_standby;
+use isthmus_decision::plan::{AffinityTable, LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use isthmus_model::decision::plan::{WHOLE, regular_parts};
+use isthmus_decision::plan::{WHOLE, regular_parts};
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Service;
 

@@ -10,11 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::Group;
-use isthmus_model::decision::plan::standby::{
-    SkipNotice, SkipReason, StandbyDecision, decide_standby, paths_to_instances,
-};
-use isthmus_model::decision::plan::{UpstreamKey, plan};
+use isthmus_decision::comparison::Group;
+use isthmus_decision::plan::standby::{SkipNotice, SkipReason, StandbyDecision, decide_standby, paths_to_instances};
+use isthmus_decision::plan::{UpstreamKey, plan};
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::{Extent, Service, Site};
 use outage::ClusterOutage;

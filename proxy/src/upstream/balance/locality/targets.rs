@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_decision::plan::UpstreamKey;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;

@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
-use isthmus_model::decision::plan::standby::SkipReason;
+use isthmus_decision::plan::UpstreamKey;
+use isthmus_decision::plan::standby::SkipReason;
 use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;
 use tokio::time::Instant;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isthmus_model::decision::comparison::Group;
-use isthmus_model::decision::plan::standby::{paths_to_instances, standby_delay};
-use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::comparison::Group;
+use isthmus_decision::plan::standby::{paths_to_instances, standby_delay};
+use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep, sleep_until};
 

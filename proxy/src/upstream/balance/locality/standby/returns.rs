@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use isthmus_model::decision::plan::standby::SkipReason;
+use isthmus_decision::plan::standby::SkipReason;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Service;
 use tokio::time::Instant;
