@@ -7,7 +7,7 @@
 //! | `idle_time`, `on_wake` | the age of unused entries; polling only after a wake-up |
 //! | `memory`, `rate_limit` | the budget of buffers; counters of rate limits |
 //! | `workers` | the threads on which traffic runs |
-//! | `comparisons`, `observe`, `plugins` | brownout detection; metrics, logs and spans of calls; plug-in processes |
+//! | `comparisons`, `observe`, `plugins` | the exchange of results for brownouts; metrics, logs and spans of calls; plug-in processes |
 //! | `metrics` | the proxy's own metrics |
 //! | `net` | connections below HTTP |
 //! | `agent`, `http`, `istiod` | the stream from the gateway; HTTP/1 and HTTP/2; a second certificate beside Istio |

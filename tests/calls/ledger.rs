@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use isthmus_decision::retry::ATTEMPTS_MAX;
 use isthmus_identity::tls::dial::SOCKETS_MAX;
-use isthmus_proxy::upstream::balance::attempts::ATTEMPTS_MAX;
 
 use super::applications::{ApplicationFault, port};
 use super::faults::FAULTS_UNTIL;

@@ -1,13 +1,21 @@
-//! Fake members, keys and certificates for tests of this crate and of those that depend on it.
+//! Fake members, keys, certificates and services for tests of this crate and of those that depend on it.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::health::Reach;
 use crate::name::FederationDomain;
+use crate::name::locality::Proximity;
 use crate::registry::command::Command;
 use crate::registry::node::{Introduction, NodeCertificates, NodeId, NodeRecord, PendingCsrs, Requests, SealingKey};
 use crate::registry::token::{Grant, Invitation};
 use crate::registry::trust::{Custody, Envelope, Envelopes, Root};
+use crate::service::selection::SidecarGroups;
+use crate::service::{AppProtocol, Capacity, ClusterTrust, Endpoint, ServicePort};
 use crate::value::blob::Blob;
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
+use crate::view::{Coverage, GatewayEndpoint, RemoteBackend, RemoteCluster, Service, Site, View};
 
 /// The node id of the founder.
 pub const FOUNDER: NodeId = 1;
@@ -112,4 +120,75 @@ pub fn member(cluster: &str, locality: &str, key: u8) -> NodeRecord {
     node.pending = None;
     node.record_certificates(PendingCsrs { requests: introduction.requests, since: at }, certificates(ROOT), at);
     node
+}
+
+/// The port of [`service`].
+pub const PORT: u16 = 80;
+
+/// Returns `shop/reviews`, exported here, with this many instances that have sidecars.
+#[must_use]
+pub fn service(endpoints: u8) -> Arc<Service> {
+    let endpoint = |last: u8| Endpoint {
+        address: [10, 0, 0, last].into(),
+        ports: BTreeMap::from([(PORT, 8080)]),
+        sidecar_port: Some(15006),
+        workload: "shop/reviews".parse().expect("valid"),
+        ready: true,
+        silent: BTreeSet::new(),
+        secondary: false,
+        unconfirmed: false,
+        istio_ports: BTreeSet::new(),
+        place: None,
+        labels: None,
+    };
+    Arc::new(Service {
+        ports: vec![ServicePort { name: None, port: PORT, protocol: AppProtocol::Http }],
+        federated: true,
+        exported_here: true,
+        endpoints: (1..=endpoints).map(endpoint).collect(),
+        ..Service::new("shop/reviews".parse().expect("valid"))
+    })
+}
+
+/// Returns another cluster with `instances` instances behind its only gateway.
+#[must_use]
+pub fn remote(number: u8, instances: u32) -> RemoteBackend {
+    let east_west = ([10, 1, 0, number], 15443).into();
+    let gateway = GatewayEndpoint {
+        name: "gw-1".parse().expect("valid"),
+        east_west,
+        reach: Reach::Up,
+        has_health_stream: true,
+        fallbacks: Vec::new(),
+        is_indirect: false,
+        is_refusing: false,
+    };
+    let cluster = RemoteCluster {
+        trust: ClusterTrust::default(),
+        name: format!("cluster-{number}").parse().expect("valid"),
+        locality: "r2".parse().expect("valid"),
+        proximity: Proximity::OtherRegion,
+        gateways: BTreeMap::from([(1, gateway)]),
+    };
+    RemoteBackend {
+        cluster: Arc::new(cluster),
+        ports: vec![PORT],
+        identities: BTreeSet::new(),
+        gateway_terminates_tls: false,
+        capacity: Capacity { ready: instances, total: instances },
+        variant: None,
+        sidecars: SidecarGroups::default(),
+    }
+}
+
+/// Returns the complete view of `us-east` with these services.
+#[must_use]
+pub fn view_of<const N: usize>(services: [Arc<Service>; N]) -> View {
+    let site = Site {
+        federation: "acme.mesh".parse().expect("valid"),
+        cluster: "us-east".parse().expect("valid"),
+        locality: "r1".parse().expect("valid"),
+    };
+    let services = services.into_iter().map(|service| (service.name.clone(), service)).collect();
+    View { services, ..View::empty(site, Coverage::Complete) }
 }

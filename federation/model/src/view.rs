@@ -8,6 +8,7 @@
 //! change, and a reader that keeps the last one finds the change without a full scan. The maps are ordered, because
 //! only ordered ones can be compared that way; a lookup among ten thousand names takes 0.2 µs.
 
+mod balancing;
 mod build;
 mod builder;
 mod destination_limits;
@@ -48,6 +49,7 @@ use crate::value::digest::Digest;
 use crate::value::freshness::CatalogFreshness;
 use crate::value::time::UnixMillis;
 
+pub use balancing::{Balancing, BalancingRules, ClusterRule, InstanceRule};
 pub use build::ViewSources;
 pub use builder::Builder;
 pub use destination_limits::{DestinationLimits, ResidencyBorder};
@@ -357,6 +359,7 @@ impl View {
 
     /// Inserts or replaces a service, and updates all indexes.
     pub fn insert(&mut self, service: Arc<Service>) {
+        service.resolve_balancing();
         let name = &service.name;
         self.forget_address(name);
         for address in service.addresses() {

@@ -36,7 +36,19 @@ pub mod control {
 /// Telemetry of data planes, and the gateways' service for querying it.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod observe {
+    use isthmus_decision::failure::FailedStep;
+
     tonic::include_proto!("isthmus.observe.v1");
+
+    impl From<FailedStep> for Cause {
+        fn from(step: FailedStep) -> Self {
+            match step {
+                FailedStep::Connection => Self::Connection,
+                FailedStep::Identity => Self::Identity,
+                FailedStep::Instance => Self::Instance,
+            }
+        }
+    }
 }
 
 /// Envoy's external authorization protocol.

@@ -2,11 +2,12 @@
 //!
 //! Each call has a cost between 0 and 1 (`tally`). A cluster whose recent calls cost clearly more than usual is
 //! suspect. A `Shift` then sends trial calls to another cluster, and turns the results of both into the share that
-//! moves. [`scope`] says which services and clusters take part.
+//! moves. [`scope`] says which clusters take part.
 //!
 //! Points in time (`now`, `began`, and names that end in `_at` or `_since`) are seconds since the comparison began.
 //! Numbers of calls are fractional, because older calls have less weight.
 
+pub mod pool;
 pub mod scope;
 mod shift;
 mod tally;
@@ -17,6 +18,7 @@ use shift::Shift;
 pub use tally::{CallOutcome, Tally};
 use tally::{LatencyBaselines, TOLERATED_COST, TallyWindow};
 
+use crate::switches::Heuristic;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 
 /// Identifies the instances of one cluster; `None` is the caller's cluster.
@@ -141,7 +143,8 @@ impl GroupStats {
     /// Whether the recent calls cost clearly too much. The baseline excuses late responses, but not failures.
     fn exceeds_tolerated_cost(&self) -> bool {
         let recent = self.recent.tally;
-        let tolerated_cost = TOLERATED_COST + BASELINE_TOLERANCE_RATIO * self.baseline_late_cost;
+        let usual_cost = if Heuristic::LatenessBaseline.is_on() { self.baseline_late_cost } else { 0.0 };
+        let tolerated_cost = TOLERATED_COST + BASELINE_TOLERANCE_RATIO * usual_cost;
         recent.significantly_exceeds(tolerated_cost) || recent.only_failures().significantly_exceeds(TOLERATED_COST)
     }
 
@@ -149,7 +152,7 @@ impl GroupStats {
     fn is_fault_confirmed_by(&self, results: &Tally, began: f64, now: f64) -> bool {
         let Some(suspect_since) = self.suspect_since else { return false };
         let has_lasted = began > suspect_since || now >= suspect_since + FAULT_CONFIRMATION_SECS;
-        results.cost > 0.0 && has_lasted
+        results.cost > 0.0 && (has_lasted || !Heuristic::FaultConfirmation.is_on())
     }
 
     /// Whether the cluster received regular calls around the time `at`, and not just trial calls.
@@ -190,7 +193,7 @@ impl Comparison {
             let Some(shift) = self.offer_call_to_shifts(&group, random) else { break };
             group.clone_from(&shift.target);
             // A trial call must reach the cluster that it tests.
-            if !shift.is_moving() {
+            if !shift.is_moving() || !Heuristic::SecondRedirect.is_on() {
                 break;
             }
         }
@@ -212,7 +215,7 @@ impl Comparison {
 
         let results = Tally::from_outcome(outcome, self.latency_baselines.limit_secs(kind));
         if let CallOutcome::Answered(Some(latency_secs)) = outcome {
-            let is_healthy = !self.is_shifting();
+            let is_healthy = !self.is_shifting() || !Heuristic::FrozenLatency.is_on();
             self.latency_baselines.record_latency(kind, latency_secs, is_healthy, now);
         }
 
@@ -261,7 +264,7 @@ impl Comparison {
             // shift reduces its share.
             let has_reverse_shift =
                 self.shifts.iter().any(|shift| shift.is_between(target, suspect) && !shift.is_resting());
-            if has_reverse_shift {
+            if has_reverse_shift && Heuristic::ReverseShiftGuard.is_on() {
                 continue;
             }
 
@@ -310,7 +313,7 @@ impl Comparison {
         let missing_calls = POOLED_SAMPLE_SIZE - self.reported_calls;
         let weight = (missing_calls / total_calls(pooled).max(1.0)).min(1.0);
         let needs_results = weight > 0.0 && self.is_exchanging(now);
-        if !needs_results {
+        if !needs_results || !Heuristic::ResultPooling.is_on() {
             return;
         }
 

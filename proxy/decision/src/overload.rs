@@ -41,6 +41,9 @@ pub use report::OverloadReport;
 pub use request::{Admission, AdmissionTicket, Arrival, ClientKey, Criticality, Ending, WaiterId};
 use slots::Slots;
 
+use crate::mechanisms::Mechanism;
+use crate::switches::Heuristic;
+
 /// Whether a limit may refuse requests at present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shedding {
@@ -129,10 +132,10 @@ impl Limiter {
     }
 
     /// Decides about a new request.
-    pub fn arrive(&mut self, arrival: Arrival, now: f64) -> Admission {
+    pub fn admit(&mut self, arrival: Arrival, now: f64) -> Admission {
         self.advance(now);
         if self.is_exempt(&arrival, now) || (self.has_room(now) && !self.queue.has_candidates()) {
-            return Admission::Admitted(self.admit(arrival, now, now));
+            return Admission::Admitted(self.issue_ticket(arrival, now, now));
         }
 
         let waiter = self.new_waiter(arrival, now);
@@ -143,10 +146,11 @@ impl Limiter {
 
         let fits = self.queue.has_room_for(&waiter);
         if !fits && !self.sheds(&arrival, now) {
-            return Admission::Admitted(self.admit(arrival, now, now));
+            return Admission::Admitted(self.issue_ticket(arrival, now, now));
         }
 
-        let is_hopeless = now + self.expected_wait_secs(arrival.criticality) > waiter.due_at;
+        let is_hopeless =
+            now + self.expected_wait_secs(arrival.criticality) > waiter.due_at && Heuristic::EarlyRefusal.is_on();
         let is_queued = if !fits {
             false
         } else if is_hopeless && self.sheds(&arrival, now) {
@@ -184,7 +188,7 @@ impl Limiter {
             self.record_wait(&arrival, now - arrived_at, now);
             if self.is_speculative(now) && self.passes_speculative_limit(&arrival) {
                 self.queue.remove(id);
-                return Some((id, Some(self.admit(arrival, arrived_at, now))));
+                return Some((id, Some(self.issue_ticket(arrival, arrived_at, now))));
             }
         }
 
@@ -195,7 +199,7 @@ impl Limiter {
         let has_outwaited =
             |one: &Waiter| self.clients.is_beyond_patience(one.arrival.client, now - one.arrived_at, patience_secs);
         let Waiter { id, arrival, arrived_at, .. } = self.queue.pop_next(has_outwaited)?;
-        Some((id, Some(self.admit(arrival, arrived_at, now))))
+        Some((id, Some(self.issue_ticket(arrival, arrived_at, now))))
     }
 
     /// Removes a waiting request whose caller has given up.
@@ -245,13 +249,14 @@ impl Limiter {
             }
             Some(ActiveLimit::Fixed(limit)) => limit.record_ending(ending, occupied_secs, now),
             None => {
-                let collapse = self.detector.find_collapse(now);
+                let collapse = self.detector.find_collapse(now).filter(|_| Mechanism::OverloadLimit.is_on());
                 self.limit = collapse.map(|found| ActiveLimit::Adaptive(Box::new(AdaptiveLimit::new(&found, now))));
             }
         }
 
         // The instance has probably not noticed that the caller has gone.
-        if let Some(limit) = self.limit.as_ref().filter(|_| slot.is_some() && ending == Ending::Abandoned) {
+        let is_held = slot.is_some() && ending == Ending::Abandoned && Heuristic::SlotHold.is_on();
+        if let Some(limit) = self.limit.as_ref().filter(|_| is_held) {
             self.slots.hold_until(admitted_at + limit.latency_secs());
         }
     }
@@ -271,7 +276,9 @@ impl Limiter {
         self.slots.end_holds(now);
 
         let ActiveLimit::Adaptive(limit) = limit else { return };
-        while let Some(slot) = self.slots.expire_older_than(now - limit.slot_secs_max()) {
+        while Heuristic::SlotExpiry.is_on()
+            && let Some(slot) = self.slots.expire_older_than(now - limit.slot_secs_max())
+        {
             limit.record_expiry(&slot, now);
         }
         if let Some(conclusion) = limit.conclusion(now) {
@@ -320,7 +327,7 @@ impl Limiter {
     /// Whether a request's client takes late answers, which a limit could only delay. The client of a request that was
     /// refused elsewhere may give up without being recorded.
     fn passes_speculative_limit(&self, arrival: &Arrival) -> bool {
-        !arrival.was_refused && self.clients.takes_late_answers(arrival.client)
+        !arrival.was_refused && self.clients.takes_late_answers(arrival.client) && Heuristic::SpeculativePass.is_on()
     }
 
     /// Whether the instance is to be spared a request like this, even if it fails.
@@ -334,7 +341,7 @@ impl Limiter {
         }
     }
 
-    fn admit(&mut self, arrival: Arrival, arrived_at: f64, now: f64) -> AdmissionTicket {
+    fn issue_ticket(&mut self, arrival: Arrival, arrived_at: f64, now: f64) -> AdmissionTicket {
         self.last_id += 1;
         let id = self.last_id;
 
@@ -357,7 +364,8 @@ impl Limiter {
     fn new_waiter(&mut self, arrival: Arrival, now: f64) -> Waiter {
         self.last_id += 1;
         let patience_secs = self.clients.patience_secs(arrival.client).unwrap_or_else(|| self.patience_secs());
-        let wait_share = arrival.criticality.wait_share() / if arrival.was_refused { 2.0 } else { 1.0 };
+        let waits_less = arrival.was_refused && Heuristic::ShorterSecondWait.is_on();
+        let wait_share = arrival.criticality.wait_share() / if waits_less { 2.0 } else { 1.0 };
         Waiter { id: WaiterId(self.last_id), arrival, arrived_at: now, due_at: now + wait_share * patience_secs }
     }
 

@@ -21,6 +21,8 @@ pub use failover::failover_clusters;
 pub use regular::regular_parts;
 pub use rendezvous::AffinityTable;
 
+use crate::mechanisms::Mechanism;
+
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::{Locality, Proximity};
@@ -276,13 +278,6 @@ pub fn has_healthy_instance(service: &Service, port: u16) -> bool {
         .is_empty()
 }
 
-/// Whether operators have configured the shares of clusters or localities. Gradual failback does not apply to such
-/// shares.
-#[must_use]
-pub fn has_fixed_shares(service: &Service, port: u16) -> bool {
-    service.steering().is_some() || service.locality_shares(port).len() > 1
-}
-
 fn plan_for_candidates(
     service: &Service,
     port: u16,
@@ -292,7 +287,7 @@ fn plan_for_candidates(
     let usable: Vec<bool> = candidates.iter().map(|candidate| usable(&candidate.destination.key(port))).collect();
     let well = |index: usize| candidates[index].reachable && usable[index];
     let (plan, is_short) = distribute_traffic(service, port, candidates, &well);
-    if !is_short || (has_fixed_shares(service, port) && !plan.levels.is_empty()) {
+    if !is_short || (!Mechanism::Panic.acts(service.balancing(port)) && !plan.levels.is_empty()) {
         return plan;
     }
     let panicking = panic_levels(candidates, &usable);
@@ -317,26 +312,9 @@ fn distribute_traffic(
     let pool = CandidatePool { candidates, healthy, local_name };
     let (levels, is_short) = match service.steering() {
         None => pool.divide_into_levels(shares, |candidate| Some(candidate.share)),
-        Some(steering) => {
-            (steered::priority_levels(&pool, steering, shares, uses_export_steering(service, port)), true)
-        }
+        Some(steering) => (steered::priority_levels(&pool, steering, shares, service.uses_export_steering(port)), true),
     };
     (LocalityPlan { levels }, is_short)
-}
-
-/// Whether the traffic shares and priorities set on exports apply. The caller's DestinationRule overrides them if it
-/// names localities.
-#[must_use]
-pub fn uses_export_steering(service: &Service, port: u16) -> bool {
-    let policy = service.traffic_policy(port);
-    policy.shares.is_empty() && policy.next_region.is_none()
-}
-
-/// Whether `cluster`, or the local one for `None`, is the standby of a site that this cluster cannot call.
-fn is_closed_standby(service: &Service, port: u16, cluster: Option<&ClusterName>) -> bool {
-    service.confinement.as_ref().is_some_and(|confinement| confinement.is_closed(cluster))
-        && service.is_split_across_clusters()
-        && uses_export_steering(service, port)
 }
 
 /// Returns the levels in which less than [`PANIC_PERMILLE`] of the ready capacity is not ejected.
@@ -377,7 +355,7 @@ fn candidates(
     probes: Probes,
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<PlanCandidate> {
-    let is_offered = service.offers_local_instances() && !is_closed_standby(service, port, None);
+    let is_offered = service.offers_local_instances() && !service.is_closed_standby(port, None);
     let local = service
         .endpoints
         .iter()
@@ -404,7 +382,7 @@ fn candidates(
         })
     });
     let remote = service.remotes.iter().filter(|backend| backend.ports.contains(&port));
-    let remote = remote.filter(|backend| !is_closed_standby(service, port, Some(&backend.cluster.name)));
+    let remote = remote.filter(|backend| !service.is_closed_standby(port, Some(&backend.cluster.name)));
     let remote = remote.filter_map(|backend| Some((share_of(Some(&backend.cluster.locality))?, backend)));
     let remote = remote.flat_map(|(share, backend)| remote::remote_candidates(service, port, share, backend, usable));
     let mut all: Vec<PlanCandidate> = local.chain(remote).collect();
@@ -458,6 +436,7 @@ impl CandidatePool<'_> {
             let total: u64 = self.candidates.iter().filter(is_member).map(|candidate| candidate.total).sum();
             let ready: u64 = chosen.iter().map(|candidate| candidate.ready).sum();
             let able = u32::try_from(OVERPROVISIONING_PERMILLE * ready / total.max(1)).unwrap_or(WHOLE).min(WHOLE);
+            let able = if Mechanism::Spill.is_on() { able } else { WHOLE };
             // Round up to 1, however degraded the level is: it may hold the last healthy instances.
             let able = (able * whole / WHOLE).max(1);
             let share = able.min(unassigned);

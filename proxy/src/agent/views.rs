@@ -230,7 +230,7 @@ mod tests {
     use isthmus_model::view::LookupKey;
 
     use super::*;
-    use crate::upstream::balance::tests::{service, view_of};
+    use isthmus_model::fixture::{service, view_of};
 
     fn site() -> Site {
         Site {

@@ -85,8 +85,8 @@ mod tests {
 
     use super::*;
     use crate::observe::pairs::SERIES_TTL;
-    use crate::upstream::balance::tests::{PORT, service, view_of};
     use crate::{DataPlane, Metrics};
+    use isthmus_model::fixture::{PORT, service, view_of};
 
     /// A data plane that has called the only service of its view.
     struct Caller {

@@ -1,5 +1,6 @@
 //! Header fields that a proxy removes or adds.
 
+use isthmus_decision::balancer::RequestRank;
 use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
@@ -125,15 +126,6 @@ pub(crate) fn take_denial<B>(response: &mut Response<B>) {
     if response.status() != StatusCode::OK && response.headers_mut().remove(DENIAL).is_some() {
         response.extensions_mut().insert(PeerDenial);
     }
-}
-
-/// A request's standing at an overloaded instance.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequestRank {
-    /// The order in which it is served.
-    pub criticality: Criticality,
-    /// Whether another instance has refused it.
-    pub was_refused: bool,
 }
 
 /// Request metadata that one data plane sends to the other.

@@ -89,7 +89,7 @@ impl DataPlane {
     /// Lists the services in this data plane's view, with the readiness and ejections of their destinations.
     fn known_services(&self) -> Vec<KnownService> {
         let view = self.view();
-        let ejected = self.balancer().ejections(Instant::now());
+        let ejected = self.balancer().ejections();
         let ejected_for = |service: &Service, is_meant: &dyn Fn(&UpstreamKey) -> bool| {
             let ejected = ejected.iter().filter(|(name, key, _)| *name == service.name && is_meant(key));
             ejected.map(|(.., left)| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)).max().unwrap_or_default()

@@ -50,13 +50,12 @@ use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::CallProtocol;
 use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
-use crate::upstream::balance::attempts::{
-    AttemptFailure, AttemptPolicy, AttemptStart, Attempts, Delivery, Destinations, HedgeState,
-};
+use crate::upstream::balance::attempts::{AttemptStart, Attempts, Destinations, HedgeState};
 use crate::upstream::balance::circuit_breaker::ResourceKind;
-use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
+use isthmus_decision::outcome::AttemptOutcome;
 
 /// The most overloaded instances that a gateway asks to take one request. The others are probably as full.
 const INSTANCES_ASKED_MAX: usize = 3;
@@ -157,15 +156,9 @@ async fn send_with_retries(
     let mut attempts = {
         let balancer = plane.balancer();
         let sessions = plane.sessions();
-        let budget = &service.traffic_policy(port).retries;
-        let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
-        let rules = AttemptPolicy {
-            safety: outgoing.retry_safety(),
-            retry: outgoing.retry,
-            budget,
-            deadline: outgoing.deadline,
-        };
-        Attempts::new(destinations, outgoing.pick_criteria(client), Some(&outgoing.body), rules)
+        let body = Some(&outgoing.body);
+        let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port, body };
+        Attempts::new(destinations, outgoing.call_properties(service, port, &site, client))
     };
     // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
     let mut rejection = None;
@@ -181,20 +174,20 @@ async fn send_with_retries(
                         rejection = None;
                         outgoing.record_retry(plane, destination, other);
                     }
-                    other.record_attempt(cluster_of(destination, &pick.destination, &site), pick.key());
+                    other.record_attempt(cluster_of(destination, pick.destination(), &site), pick.key());
                     AttemptState::begin(pick, outgoing)
                 }
             };
             Attempt { plane, destination, authority, site: &site, outgoing, protocol, stall_signal }.run(state)
         };
-        let Some((AttemptState { pick, pair, .. }, result)) = attempts.next_result(&mut hedged, start).await else {
+        let Some((AttemptState { mut pick, pair, .. }, result)) = attempts.next_result(&mut hedged, start).await else {
             break;
         };
-        other.record_attempt_end(cluster_of(destination, &pick.destination, &site), pick.key(), pair);
+        other.record_attempt_end(cluster_of(destination, pick.destination(), &site), pick.key(), pair);
         match result {
             Ok(response) => {
-                let responding = RespondingAttempt::new(pick, &response, outgoing, &attempts);
-                if !outgoing.is_retried(&response) || !attempts.record_retriable_response(&responding.pick) {
+                let responding = RespondingAttempt::new(pick, &response, outgoing);
+                if !outgoing.is_retried(&response) || !attempts.may_retry_response(&responding.pick) {
                     let permit =
                         traffic.permits().for_response(permit, &response, &service.traffic_policy(port).limits);
                     return Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)));
@@ -204,18 +197,18 @@ async fn send_with_retries(
                 hedged = HedgeState::new(&stall_signals);
             }
             Err(AttemptError::Refused(error)) => {
-                attempts.record_ending(&pick, AttemptOutcome::Refused);
+                pick.record_ending(AttemptOutcome::Refused);
                 return Err(error);
             }
             Err(AttemptError::Failed(failure)) => {
-                other.failed_step = failure.cause;
+                other.failed_step = failure.step.into();
                 outgoing.note_failure(0, &failure.reason);
                 if outgoing.body.has_client_failed() {
                     return Err(Error::bad_request(format!("cannot read the request body: {}", failure.reason)));
                 }
                 let is_last = failure.delivery.may_be_delivered() && outgoing.is_detached();
                 let last_error = is_last.then(|| no_response_error(plane, destination, Some(&failure)));
-                attempts.record_failure(&pick, failure);
+                attempts.record_failure(&mut pick, failure);
                 if outgoing.is_past_deadline() {
                     return Err(timeout_error(destination));
                 }

@@ -161,7 +161,7 @@ impl InstanceLimiter {
 
         let is_limited = state.limiter.requests_max().is_some();
         let Some(arrival) = (if is_limited { refine(arrival) } else { Some(arrival) }) else { return Entry::Bypassed };
-        let admission = state.limiter.arrive(arrival, now);
+        let admission = state.limiter.admit(arrival, now);
         if is_limited {
             state.rates_of(service).count_offered(&arrival);
         }

@@ -20,7 +20,6 @@ use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{Request, Response, StatusCode, Version};
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 
-use super::balance::attempts::{Delivery, RetrySafety};
 use super::istio::IstioClient;
 use super::over_tls::TlsClient;
 use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, ConnectionReuse, FRESH_MAX, Http1, IDLE_MAX, Returning};
@@ -39,6 +38,8 @@ use crate::net::socket::{BoxedStream, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::upstream::session::SessionSendError;
 use crate::workers;
+use isthmus_decision::failure::Delivery;
+use isthmus_decision::retry::RetrySafety;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
 /// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried

@@ -1,24 +1,15 @@
-//! Load balancing: chooses the upstream for a request.
-//!
-//! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
-//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a
-//! while (`outcome`, [`outliers`], `hangs`). Calls leave a cluster that does worse than another
-//! ([`crate::comparisons`]). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when
-//! and where a failed request is retried.
+//! The shell of load balancing. [`isthmus_decision::balancer`] makes every decision; this module gives it a clock, random
+//! numbers and a lock for each service (`port`), runs the [`attempts`] that it chooses, and the `probes` that it asks
+//! for. Concurrent requests and connections are limited here ([`circuit_breaker`]).
 
 pub mod attempts;
-mod candidates;
 pub mod circuit_breaker;
-pub(crate) mod hangs;
-mod load;
-mod locality;
 pub(crate) mod outcome;
-pub mod outliers;
+mod port;
+mod probes;
 
 #[cfg(test)]
-mod churn_tests;
-#[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -27,17 +18,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
+use isthmus_decision::balancer::CallingProxy;
+use isthmus_decision::endpoint::Roster;
 use isthmus_decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Topology;
-use isthmus_model::service::affinity::portable_address_hash;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
-pub(crate) use locality::REMOTE_SIDECARS_MAX;
-use locality::targets::Roster;
-pub use locality::{Pick, PortBalancer};
 use parking_lot::RwLock;
+pub use port::{Pick, PortBalancer};
 use tokio::time::Instant;
 
 use crate::comparisons::Comparisons;
@@ -59,12 +48,7 @@ pub struct Balancer {
     /// The balancers of subsets, and of ports with their own traffic policy.
     parts: RwLock<BTreeMap<BalancerKey, Arc<PortBalancer>>>,
     rng: Rng,
-    /// The affinity key of this sidecar's local clients, which count as one client.
-    own_client: u64,
-    /// The address of this sidecar's workload.
-    own_address: Option<IpAddr>,
-    /// The zone and node of the local clients.
-    place: Topology,
+    proxy: CallingProxy,
     metrics: Arc<Metrics>,
     pub(crate) comparisons: Arc<Comparisons>,
     /// The progress of the instances that this data plane calls directly, for its own calls and those of its peers.
@@ -87,10 +71,8 @@ impl Balancer {
         Self {
             services: RwLock::default(),
             parts: RwLock::default(),
-            own_client: rng.next(),
-            own_address,
+            proxy: CallingProxy { place, seed: rng.next(), address: own_address },
             rng,
-            place,
             metrics,
             comparisons,
             instances: Arc::default(),
@@ -155,8 +137,10 @@ impl Balancer {
             }
             for (subset, balancer) in balancers {
                 let subset = subset.and_then(|subset| service.subsets.get(&subset));
-                balancer.note_version(subset.unwrap_or(service), now);
-                balancer.remove_departed(Some(&roster), now);
+                balancer.decide_at(now, |state, now| {
+                    state.note_version(subset.unwrap_or(service), now);
+                    state.remove_departed(Some(&roster), now);
+                });
             }
         }
     }
@@ -184,27 +168,32 @@ impl Balancer {
         for name in &names {
             let roster = view.services.get(name).map(|service| Roster::of(service));
             for (_, balancer) in self.balancers_of(name) {
-                balancer.remove_departed(roster.as_ref(), now);
+                balancer.decide_at(now, |state, now| state.remove_departed(roster.as_ref(), now));
             }
         }
     }
 
     /// Lists the ejected destinations, each with its remaining ejection time.
-    pub fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
-        let all = |traffic: &Arc<PortBalancer>| traffic.ejections(now);
-        let mut ejections: Vec<_> = self.services.read().values().flat_map(all).collect();
-        ejections.extend(self.parts.read().values().flat_map(all));
+    pub fn ejections(&self) -> Vec<(ServiceName, UpstreamKey, Duration)> {
+        let mut balancers: Vec<_> = self.services.read().values().cloned().collect();
+        balancers.extend(self.parts.read().values().cloned());
+
+        let mut ejections = Vec::new();
+        for balancer in balancers {
+            let named = |(key, left): (&UpstreamKey, Duration)| (balancer.service.clone(), key.clone(), left);
+            balancer.decide(|state, now| ejections.extend(state.ejections(now).map(named)));
+        }
         ejections
     }
 
     /// The affinity key of this sidecar's workload.
     pub fn own_client(&self) -> u64 {
-        self.own_client
+        self.proxy.seed
     }
 
     /// Returns the portable hash of a client's address; `None` stands for this sidecar's workload.
     pub(crate) fn portable_client_key(&self, client: Option<IpAddr>) -> u64 {
-        client.or(self.own_address).map_or(self.own_client, portable_address_hash)
+        self.proxy.portable_client_key(client)
     }
 
     /// A random number; see [`Rng`].

@@ -384,7 +384,7 @@ mod tests {
     use isthmus_identity::VerifyError;
 
     use super::*;
-    use crate::upstream::balance::tests::{PORT, remote, service};
+    use isthmus_model::fixture::{PORT, remote, service};
 
     /// Returns the milliseconds after which an unanswered dial through a relay is reported as stalled.
     async fn millis_until_stall(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {

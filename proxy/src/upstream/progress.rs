@@ -3,6 +3,7 @@
 //! Only services that may have a standby are watched. A cancelled request shows no completion, so a few of those that
 //! callers abandon stay open as witnesses. The rules are in [`isthmus_decision::progress`].
 
+use crate::upstream::balance::outcome::head_outcome;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::balance::outcome::{AttemptOutcome, HealthOutcome};
 use crate::http::Body;
 use crate::idle_time::IdleTime;
 use crate::observe::flow::grpc_status;
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 
 /// The host of a request for a report, whose path is the service's port. It begins like that of a dry run, so no data
 /// plane passes the request to its application.
@@ -169,7 +170,7 @@ impl WatchedRequest {
 
     /// Records the head of the response.
     pub(crate) fn record_response(&self, response: &Response<Body>) {
-        if is_success(AttemptOutcome::from_response_head(response)) {
+        if is_success(head_outcome(response)) {
             self.instance.record_success(self.call, self.sent_at);
         }
     }
@@ -219,7 +220,7 @@ fn is_success(outcome: AttemptOutcome) -> bool {
 /// Returns whether a witness succeeds. A gRPC call may send its headers, and then fail without a message.
 async fn succeeds(response: AwaitedResponse) -> bool {
     let Some(response) = response.await else { return false };
-    if !is_success(AttemptOutcome::from_response_head(&response)) {
+    if !is_success(head_outcome(&response)) {
         return false;
     }
     let content_type = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use isthmus_decision::balancer::{ProbeAnswer, REMOTE_SIDECARS_MAX};
 use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::access::reauthorization::{RoutedDestination, crossed_border};
@@ -37,11 +38,11 @@ use super::dial::{self, Dial, DialError, FirstMessage};
 use super::stall::{PathTimes, PeerStall, StallSignal};
 use crate::agent::AgentHandle;
 use crate::metrics::Metrics;
-use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
 
 /// The usual maximum of sessions to one destination for one service: two, so that one can be busy or closing.
-pub const SESSIONS_USUAL: usize = 2;
+/// An attempt is resent as often, so that its last try gets a new one if all are closing.
+pub const SESSIONS_USUAL: usize = isthmus_decision::retry::RESENDS_MAX;
 /// The number of streams on a session at which the second one is opened.
 pub const STREAMS_BUSY: usize = 64;
 /// The maximum number of sessions to one destination for one service. Many are needed when long streams to another
@@ -71,18 +72,6 @@ pub(crate) enum RequiredAnswer {
     FromSession { since: Instant },
     /// One on any session to the destination's address, or a handshake there.
     FromAddress { since: Instant },
-}
-
-/// The result of a probe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ProbeAnswer {
-    Alive,
-    /// The peer is up, and refuses this data plane.
-    Refused,
-    /// A gateway on the way is up, and about to restart. Anybody on the path could have said so.
-    Restarting,
-    /// No session could be opened.
-    Failed,
 }
 
 /// A data plane, and the service that it is called for.

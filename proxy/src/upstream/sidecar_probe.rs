@@ -128,7 +128,7 @@ mod tests {
     use tokio::net::TcpSocket;
 
     use super::*;
-    use crate::upstream::balance::tests::{service, view_of};
+    use isthmus_model::fixture::{service, view_of};
 
     const POD: [u8; 4] = [127, 0, 0, 1];
     const OWN: [u8; 4] = [127, 0, 0, 2];

@@ -42,10 +42,6 @@ impl PeerStall {
     pub(super) fn new(since: Instant, hedge_delay: Duration) -> Self {
         Self { since, severe_at: since + hedge_delay * SEVERE_STALL_FACTOR }
     }
-
-    pub(crate) fn is_severe(self) -> bool {
-        self.severe_at <= Instant::now()
-    }
 }
 
 /// Liveness and latency state shared by all sessions and dials to one address. It distinguishes a frozen gateway from a

@@ -43,13 +43,14 @@ const ALLOWED: [(&str, &str); 21] = [
     ("isthmus-demo", "api cli config identity model proxy settings sources"),
     ("isthmus", "cli gateway proxy demo"),
     ("isthmus-tests", ""),
-    ("isthmus-test-features", "model"),
+    ("isthmus-test-features", "model decision"),
 ];
 /// The modules whose comment has a table of layers. A submodule uses only those of earlier rows.
-const LAYERED: [&str; 8] = [
+const LAYERED: [&str; 9] = [
     "federation/model/src/lib.rs",
     "federation/model/src/rules.rs",
     "federation/src/lib.rs",
+    "proxy/decision/src/lib.rs",
     "proxy/src/lib.rs",
     "proxy/src/pipeline.rs",
     "gateway/src/lib.rs",
@@ -59,7 +60,7 @@ const LAYERED: [&str; 8] = [
 /// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
 /// Features that only tests may switch on.
-const TEST_FEATURES: [&str; 4] = ["test-util", "fixture", "simulation", "cache_metrics"];
+const TEST_FEATURES: [&str; 5] = ["test-util", "fixture", "switches", "simulation", "cache_metrics"];
 
 fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::extent::DerivedService;
-use super::{AliasedInstance, ClusterIps, Confinement, Extent, NamedCluster, RemoteBackend, Steering};
+use super::{AliasedInstance, BalancingRules, ClusterIps, Confinement, Extent, NamedCluster, RemoteBackend, Steering};
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::rules::http::{RoutesByNamespace, ServiceRoutes};
 use crate::rules::tenancy::OTHER_CLIENTS;
@@ -128,6 +128,8 @@ pub struct Service {
     pub steering: Option<Arc<Steering>>,
     /// The cached copy of the service for [`Extent::Diverted`].
     pub diverted: DerivedService,
+    /// The resolved [rules](Self::balancing) of its ports.
+    pub balancing: BalancingRules,
     /// Set if this is a subset of a service.
     pub subset: Option<Label>,
     /// The service as calls to each of its subsets see it.
@@ -168,6 +170,7 @@ impl Service {
             alternatives: None,
             steering: None,
             diverted: DerivedService::default(),
+            balancing: BalancingRules::default(),
             subset: None,
             subsets: Arc::default(),
         }
@@ -468,12 +471,6 @@ impl Service {
     #[must_use]
     pub fn steering(&self) -> Option<&Steering> {
         self.steering.as_deref().filter(|_| self.is_split_across_clusters())
-    }
-
-    /// Whether calls are divided among clusters: they name neither one cluster nor one instance.
-    #[must_use]
-    pub fn is_split_across_clusters(&self) -> bool {
-        self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
     }
 
     /// Returns the port `number` as the caller's data plane handles it. If clusters disagree on whether it carries

@@ -21,8 +21,8 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
-    DerivedService, GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service,
-    Site,
+    BalancingRules, DerivedService, GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster,
+    RemoteVariant, Service, Site,
 };
 
 use super::{
@@ -196,6 +196,7 @@ pub(super) fn service(record: &control::Service, site: &Site, clusters: &RemoteC
         alias: None,
         alternatives: None,
         diverted: DerivedService::default(),
+        balancing: BalancingRules::default(),
         subset: None,
     };
     field::count("services.subsets", record.subsets.len(), SUBSETS_MAX)?;

@@ -313,6 +313,7 @@ fn same(service: &Service, other: &Service) -> bool {
         alias: _,
         alternatives: _,
         diverted: _,
+        balancing: _,
         subset: _,
     } = service;
 

@@ -110,6 +110,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         alias: _,
         alternatives: _,
         diverted: _,
+        balancing: _,
         subset: _,
     } = service;
 

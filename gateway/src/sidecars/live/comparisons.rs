@@ -1,120 +1,42 @@
-//! Pools the call results of data planes whose calls are degraded, so that low-traffic callers can compare destinations
-//! as quickly as busy callers. Also records which calls each data plane diverts.
+//! Runs the [`ResultPool`] in which the data planes of this cluster share the results of their comparisons.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use isthmus_decision::comparison::{ComparisonKey, ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
-use isthmus_model::name::spiffe::WorkloadName;
-use isthmus_model::name::{Label, ServiceName};
+pub(crate) use isthmus_decision::comparison::pool::ReporterId;
+use isthmus_decision::comparison::pool::{EXCHANGE_INTERVAL, ResultPool};
+use isthmus_decision::comparison::{ComparisonReport, MovedTraffic};
+use isthmus_model::name::ServiceName;
 use isthmus_proxy::DataPlane;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// The interval between a data plane's reports while it has new results.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a report stays valid. Together with the limits on a sidecar's reports, this bounds the table's size.
-const REPORT_TTL: Duration = Duration::from_secs(3);
-/// The maximum number of reports summed into one response: enough for callers that make one call every five seconds.
-const POOLED_REPORTS_MAX: usize = 200;
-/// The maximum weight of one report, in calls, so that a busy caller with bad requests does not outweigh all other
-/// callers.
-const REPORT_WEIGHT_MAX: f64 = 4.0;
-
-/// Identifies a reporting data plane. The default value is the gateway's own data plane.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ReporterId {
-    /// The data plane's namespace, if untrusted. The data plane then exchanges results only within that namespace.
-    pub(crate) tenant: Option<Label>,
-    pub(crate) workload: Option<WorkloadName>,
-    pub(crate) address: Option<IpAddr>,
-}
-
-/// The last report of each data plane. Clones share them.
+/// The pool with a lock and a clock. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct ComparisonPool(Arc<Mutex<ComparisonTable>>);
-
-#[derive(Default)]
-struct ComparisonTable {
-    reports: BTreeMap<ComparisonKey, BTreeMap<ReporterId, (Instant, ComparisonReport)>>,
-    swept_at: Option<Instant>,
-}
-
-impl ComparisonTable {
-    fn remove_expired(&mut self, now: Instant) {
-        if self.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
-            self.swept_at = Some(now);
-            self.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + REPORT_TTL));
-            self.reports.retain(|_, all| !all.is_empty());
-        }
-    }
-}
+pub(crate) struct ComparisonPool(Arc<Mutex<ResultPool>>);
 
 impl ComparisonPool {
-    /// Removes the expired reports. After a brownout, no further exchange does.
     pub(super) fn remove_expired(&self) {
-        self.0.lock().remove_expired(Instant::now());
+        self.0.lock().remove_expired(Instant::now().into_std());
     }
 
-    /// Stores a data plane's reports, and returns the summed results that other data planes have reported since its
-    /// previous exchange.
+    /// Stores a data plane's reports, and returns the results of the others.
     pub(crate) fn exchange_reports(
         &self,
         reporter: &ReporterId,
         reports: Vec<ComparisonReport>,
     ) -> Vec<ComparisonReport> {
-        let mut table = self.0.lock();
-        let now = Instant::now();
-        table.remove_expired(now);
-        let answers = reports.into_iter().filter_map(|report| {
-            let subject = report.subject.clone();
-            let all = table.reports.entry(subject.clone()).or_default();
-            let age_max = all.insert(reporter.clone(), (now, report)).map_or(EXCHANGE_INTERVAL, |(at, _)| now - at);
-            let others = all.iter().filter(|(other, (at, _))| {
-                other.tenant == reporter.tenant && *other != reporter && now - *at <= age_max
-            });
-            let mut sums: BTreeMap<Group, Tally> = BTreeMap::new();
-            for (_, (_, ComparisonReport { results, .. })) in others.take(POOLED_REPORTS_MAX) {
-                let calls: f64 = results.iter().map(|(_, results)| results.total()).sum();
-                for (group, results) in results {
-                    *sums.entry(group.clone()).or_default() +=
-                        &results.scaled(REPORT_WEIGHT_MAX / calls.max(REPORT_WEIGHT_MAX));
-                }
-            }
-            (!sums.is_empty()).then(|| ComparisonReport {
-                subject,
-                results: sums.into_iter().take(REPORTED_GROUPS_MAX).collect(),
-                moved: Vec::new(),
-            })
-        });
-        answers.collect()
+        let mut pool = self.0.lock();
+        let now = Instant::now().into_std();
+        reports.into_iter().filter_map(|report| pool.exchange(reporter, report, now)).collect()
     }
 
-    /// Lists the calls to a service port that data planes divert. `caller` restricts the list to the sidecar at that
-    /// address.
     pub(crate) fn moved_calls(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<MovedTraffic> {
-        let table = self.0.lock();
-        let all = table.reports.iter().filter(|((name, _, number), _)| name == service && *number == port);
-        let meant = all.flat_map(|(_, all)| all).filter(|(reporter, (at, _))| {
-            at.elapsed() < REPORT_TTL && (caller.is_none() || reporter.address == caller)
-        });
-        meant.flat_map(|(_, (_, report))| report.moved.clone()).collect()
+        self.0.lock().moved_calls(service, port, caller, Instant::now().into_std())
     }
 
-    /// Lists all calls that data planes divert. Reports from an untrusted namespace are used only for its own services.
     pub(crate) fn all_moved_calls(&self) -> Vec<(ServiceName, MovedTraffic)> {
-        let table = self.0.lock();
-        let mut moved = Vec::new();
-        for ((name, ..), reports) in &table.reports {
-            for (reporter, (at, report)) in reports {
-                if at.elapsed() < REPORT_TTL && reporter.tenant.as_ref().is_none_or(|own| *own == name.namespace) {
-                    moved.extend(report.moved.iter().map(|one| (name.clone(), one.clone())));
-                }
-            }
-        }
-        moved
+        self.0.lock().all_moved_calls(Instant::now().into_std())
     }
 
     /// Exchanges the results of a data plane in this process until dropped.
@@ -125,32 +47,5 @@ impl ComparisonPool {
             comparisons.add_pooled_results(&self.exchange_reports(&reporter, comparisons.take_reports()));
             sleep(EXCHANGE_INTERVAL).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn pooled_results_are_delivered_once_and_only_within_a_tenant() {
-        let pool = ComparisonPool::default();
-        let exchange = async |tenant: &str, host: u8, calls: f64| {
-            sleep(Duration::from_millis(10)).await;
-            let reporter =
-                ReporterId { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
-            let subject = ("shop/reviews".parse().expect("valid"), None, 80);
-            let results = vec![(None, Tally { calls, ..Tally::default() })];
-            pool.exchange_reports(&reporter, vec![ComparisonReport { subject, results, moved: Vec::new() }])
-                .pop()
-                .map(|pooled| pooled.results[0].1.calls)
-        };
-        for (tenant, host, calls) in
-            [("shop", 1, 1.0), ("shop", 2, 2.0), ("shop", 3, 64.0 * REPORT_WEIGHT_MAX), ("bank", 4, 8.0), ("", 5, 16.0)]
-        {
-            exchange(tenant, host, calls).await;
-        }
-        assert_eq!(exchange("shop", 1, 1.0).await, Some(2.0 + REPORT_WEIGHT_MAX));
-        assert_eq!(exchange("shop", 1, 1.0).await, None);
     }
 }

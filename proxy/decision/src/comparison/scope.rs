@@ -1,8 +1,7 @@
-//! Selects the services and clusters between which a comparison may move calls. Explicit operator configuration takes
-//! precedence.
+//! Selects the clusters to which a comparison may move calls.
 
 use super::Group;
-use crate::plan::{LocalityPlan, Priority, Upstream, uses_export_steering};
+use crate::plan::{LocalityPlan, Priority, Upstream};
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::{ClusterSteering, Service};
@@ -11,46 +10,13 @@ use isthmus_model::view::{ClusterSteering, Service};
 /// not regional, so trying more would not help.
 const TARGETS_MAX: usize = 4;
 
-/// Returns the service including its alternative clusters, or `None` if failover by comparison does not apply to
-/// `port`.
-#[must_use]
-pub fn service_to_compare(service: &Service, port: u16) -> Option<&Service> {
-    let whole = service.with_alternatives();
-    let cluster_count = whole.remotes.len() + usize::from(!whole.endpoints.is_empty());
-
-    let is_compared = whole.options.has_brownout_failover && cluster_count > 1 && !has_explicit_balancing(whole, port);
-    is_compared.then_some(whole)
-}
-
-/// Whether affinity, outlier detection or shares are configured for `port`.
-fn has_explicit_balancing(service: &Service, port: u16) -> bool {
-    service.has_affinity(port)
-        || service.traffic_policy(port).outliers.is_stated
-        || service.locality_shares(port).len() >= 2
-        || traffic_claims(service, port).any(|claim| matches!(claim, TrafficClaim::Share(_)))
-}
-
-/// Returns the exports' shares and priorities that apply to `port`.
-fn traffic_claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
-    let steering = service.steering().filter(|_| uses_export_steering(service, port));
-    let clusters = steering.into_iter().flat_map(|steering| steering.own.iter().chain(steering.others.values()));
-    clusters.filter_map(|cluster| cluster.claim)
-}
-
-/// Whether any cluster exports the service with a failover priority, or a share of 0, that applies to `port`.
-#[must_use]
-pub fn has_priorities(service: &Service, port: u16) -> bool {
-    traffic_claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_) | TrafficClaim::Share(0)))
-}
-
 fn cluster_steering(service: &Service, cluster: Option<&ClusterName>) -> ClusterSteering {
     service.steering().map(|steering| steering.for_cluster(cluster)).unwrap_or_default()
 }
 
 /// Returns the cluster's rank in the failover order, lowest first.
 fn cluster_rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
-    let claim = cluster_steering(service, cluster).claim.filter(|_| uses_export_steering(service, port));
-    TrafficClaim::rank(claim)
+    TrafficClaim::rank(service.claim_of(port, cluster))
 }
 
 fn level_clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {

@@ -21,6 +21,7 @@ use moving::Relapse;
 
 use super::tally::{TOLERATED_COST, Tally, TallyWindow};
 use super::{Group, MovedTraffic};
+use crate::switches::Heuristic;
 
 /// The initial share of calls sent to test a failover target: in a first trial, and after an unsuccessful trial. The
 /// share grows while the target's results look better.
@@ -141,6 +142,10 @@ impl Shift {
     /// independent random draws would cause bursts that queue up at a busy cluster, and a fixed pattern could align
     /// with the client's requests.
     pub(super) fn takes_next_call(&mut self, random: f64) -> bool {
+        if !Heuristic::EvenSpacing.is_on() {
+            return random < self.share;
+        }
+
         let minority_share = self.share.min(1.0 - self.share);
         let is_target_minority = self.share < 0.5;
 
@@ -213,16 +218,19 @@ impl Shift {
 
         // The higher the suspect's failure rate, the more latency is tolerated at the failover target.
         let suspect_failure_rate = self.results.suspect_recent.tally.failure_rate();
-        let tolerated_cost = TOLERATED_COST + LATE_COST_IF_SUSPECT_FAILS * suspect_failure_rate.powi(4);
+        let allowance = if Heuristic::LatenessForFailures.is_on() { LATE_COST_IF_SUSPECT_FAILS } else { 0.0 };
+        let tolerated_cost = TOLERATED_COST + allowance * suspect_failure_rate.powi(4);
+        let distance_cost = if Heuristic::DistanceAllowance.is_on() { self.distance_cost } else { 0.0 };
 
-        are_most_late && latest.mean_late_cost() > 2.0 * self.distance_cost + tolerated_cost
+        are_most_late && latest.mean_late_cost() > 2.0 * distance_cost + tolerated_cost
     }
 
     /// Whether the failover target's responses have been late for [`QUEUEING_SECS`]. A pause, as for garbage
     /// collection, does not qualify, because all its late calls end at once.
     fn is_target_queueing(&self) -> bool {
         let last_result_at = self.results.target_latest.updated_at;
-        self.results.target_late_since.is_some_and(|since| last_result_at >= since + QUEUEING_SECS)
+        let has_lasted = self.results.target_late_since.is_some_and(|since| last_result_at >= since + QUEUEING_SECS);
+        has_lasted && Heuristic::QueueCut.is_on()
     }
 
     /// Updates the share. Returns `false` once the shift has been inactive long enough to be dropped.
@@ -237,7 +245,7 @@ impl Shift {
     }
 
     fn begin_rest(&mut self, should_back_off: bool, now: f64) {
-        self.backoff_secs = if should_back_off {
+        self.backoff_secs = if should_back_off && Heuristic::TrialBackoff.is_on() {
             (2.0 * self.backoff_secs).clamp(TRIAL_BACKOFF_SECS, TRIAL_BACKOFF_SECS_MAX)
         } else {
             0.0

@@ -6,6 +6,7 @@
 use std::ops::AddAssign;
 
 use super::BASELINE_ADAPTATION_SECS;
+use crate::switches::Heuristic;
 
 /// The mean cost per call that is tolerated without a failover. It equals a failure rate of 2 %.
 pub(super) const TOLERATED_COST: f64 = 0.02;
@@ -79,7 +80,8 @@ impl Tally {
             }
             (CallOutcome::Abandoned(seconds), Some(limit_secs)) if seconds > limit_secs => {
                 // Double the latency of an abandoned call: its response would have arrived even later.
-                Self::late_call(seconds, late_cost(2.0 * seconds, limit_secs))
+                let ratio = if Heuristic::AbandonedDoubling.is_on() { 2.0 } else { 1.0 };
+                Self::late_call(seconds, late_cost(ratio * seconds, limit_secs))
             }
             (CallOutcome::Answered(seconds), _) => {
                 Self { calls: 1.0, seconds: seconds.unwrap_or_default(), ..Self::default() }
@@ -188,6 +190,10 @@ impl Tally {
     /// quickly denies this caller, or sheds load with 429, would look better. The fewer responses `other` has, the more
     /// refusals are tolerated.
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
+        if !Heuristic::ExcessRefusals.is_on() {
+            return *self;
+        }
+
         let other_responses = other.total() - other.failed;
         let expected_refusals = self.total() * (other.refused + 1.0) / (other_responses + 1.0);
         let chance_margin = 2.0 * expected_refusals.sqrt();

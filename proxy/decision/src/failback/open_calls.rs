@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::plan::uses_export_steering;
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::{Service, Steering, View};
@@ -41,11 +40,11 @@ impl OpeningPriorities {
         port: u16,
         cluster: Option<&ClusterName>,
     ) -> Vec<Option<&'a ClusterName>> {
-        let Some(steering) = service.steering().filter(|_| uses_export_steering(service, port)) else {
+        let Some(steering) = service.steering().filter(|_| service.uses_export_steering(port)) else {
             return Vec::new();
         };
         let remotes = service.remotes.iter().filter(|remote| remote.ports.contains(&port));
-        let has_local = service.exported_here || (service.offers_local_instances() && !service.endpoints.is_empty());
+        let has_local = service.has_local_offer();
         let uncallable = service.confinement.iter().flat_map(|confinement| &confinement.active_sites);
         let others = remotes.map(|remote| &remote.cluster.name).chain(uncallable);
         let mut sites: Vec<_> = others.map(Some).chain(has_local.then_some(None)).collect();

@@ -18,6 +18,7 @@ use super::detector::{Collapse, Conclusion, kind_bit};
 use super::round::{Measurement, Round, RoundId};
 use super::slots::Slot;
 use super::{Criticality, Ending, Shedding};
+use crate::switches::Heuristic;
 
 /// The latency at which the limit aims, as a share of the patience. Several proxies may limit one instance. One that
 /// passes only regular calls has the higher aim, so that the others make way for it.
@@ -101,7 +102,8 @@ impl Calm {
     fn shows_relief(&self, patience_secs: f64, now: f64) -> bool {
         let is_clear = self.admitted >= CALM_ADMITTED_MIN
             && f64::from(self.waited) <= CALM_WAITED_SHARE_MAX * f64::from(self.admitted);
-        self.quiet_times(patience_secs, now) > if is_clear { 1.0 } else { DOUBTFUL_QUIET_RATIO }
+        let is_doubtful = !is_clear && Heuristic::DoubtfulCalm.is_on();
+        self.quiet_times(patience_secs, now) > if is_doubtful { DOUBTFUL_QUIET_RATIO } else { 1.0 }
     }
 }
 
@@ -141,6 +143,7 @@ impl AdaptiveLimit {
         let pause_patiences = backlog.map_or(0.0, |backlog| (backlog - DRAINED_BACKLOG).clamp(0.0, DRAIN_PATIENCES));
         let drained_at = now + drain_patiences * patience_secs;
         let next_admission_at = now + pause_patiences * patience_secs;
+        let grace_secs_max = if Heuristic::Grace.is_on() { GRACE_SECS_MAX } else { 0.0 };
         Self {
             limit: (DRAIN_SHARE * answers_per_patience).max(1.0),
             stage: Stage::Draining { drained_at, next_admission_at },
@@ -153,7 +156,7 @@ impl AdaptiveLimit {
             step: None,
             step_up_pause: 0,
             step_down_pause: 0,
-            grace_until: now + (SLOT_PATIENCES_MAX * patience_secs).min(GRACE_SECS_MAX),
+            grace_until: now + (SLOT_PATIENCES_MAX * patience_secs).min(grace_secs_max),
             calm: Calm::new(now),
             canary_at: now,
         }
@@ -196,11 +199,12 @@ impl AdaptiveLimit {
 
     /// Whether a free slot may be taken now.
     pub(super) fn admits(&self, now: f64) -> bool {
-        !matches!(self.stage, Stage::Draining { next_admission_at, .. } if now < next_admission_at)
+        let is_early = matches!(self.stage, Stage::Draining { next_admission_at, .. } if now < next_admission_at);
+        !is_early || !Heuristic::DrainPacing.is_on()
     }
 
     pub(super) fn includes_kind(&self, kind: u8) -> bool {
-        self.kinds & kind_bit(kind) != 0
+        self.kinds & kind_bit(kind) != 0 || !Heuristic::AbandonedKindsOnly.is_on()
     }
 
     pub(super) fn include_kind(&mut self, kind: u8) {
@@ -210,7 +214,7 @@ impl AdaptiveLimit {
     /// Returns whether a canary is due, and if so begins the interval until the next one.
     pub(super) fn take_canary_turn(&mut self, now: f64) -> bool {
         let interval_secs = (CANARY_PATIENCES * self.patience_secs).max(CANARY_SECS_MIN);
-        let is_due = now >= self.canary_at + interval_secs;
+        let is_due = now >= self.canary_at + interval_secs && Heuristic::Canary.is_on();
         if is_due {
             self.canary_at = now;
         }
@@ -268,7 +272,7 @@ impl AdaptiveLimit {
 
     /// Records an answer that no queue has delayed, and that a caller has waited for.
     pub(super) fn record_overtaken_answer(&mut self, now: f64) {
-        if self.is_silent(now) {
+        if self.is_silent(now) && Heuristic::OvertakenEnd.is_on() {
             self.stage = Stage::Over(Conclusion::Useless);
         }
     }
@@ -298,7 +302,7 @@ impl AdaptiveLimit {
         }
         match self.round.measure() {
             // The limit may cause these errors, if requests hold its slots while their own calls come back here.
-            _ if self.round.is_binding && self.round.only_fails() => {
+            _ if self.round.is_binding && self.round.only_fails() && Heuristic::GrowthOnErrors.is_on() => {
                 self.limit *= STEP_RATIO;
                 self.step = None;
             }
@@ -336,7 +340,8 @@ impl AdaptiveLimit {
             return;
         }
 
-        let target_share = if self.round.has_failover { TARGET_SHARE_WITH_FAILOVER } else { TARGET_SHARE_REGULAR };
+        let makes_way = self.round.has_failover && Heuristic::FailoverAim.is_on();
+        let target_share = if makes_way { TARGET_SHARE_WITH_FAILOVER } else { TARGET_SHARE_REGULAR };
         let target_secs = target_share * self.patience_secs;
         if measured.latency_secs < target_secs && measured.wasted_share <= WASTED_SHARE_TOLERATED {
             // Half of the way, in logarithmic terms, because a round's mean is noisy. A much lower latency is not.
@@ -346,6 +351,7 @@ impl AdaptiveLimit {
         }
 
         if let Some(step) = step
+            && Heuristic::StepSearch.is_on()
             && self.take_back_if_useless(step, measured)
         {
             return;

@@ -1,6 +1,7 @@
 //! The patience of an instance's clients, as far as an overload has shown it.
 
 use super::ClientKey;
+use crate::switches::Heuristic;
 
 /// The most clients that are told apart. Further ones are treated as the typical caller.
 const CLIENTS_MAX: usize = 64;
@@ -93,7 +94,7 @@ impl ClientPatience {
 
     /// Whether exactly one client has given up, and it is another one.
     pub(super) fn is_bystander(&self, key: ClientKey) -> bool {
-        self.impatient_count == 1 && self.patience_secs(key).is_none()
+        self.impatient_count == 1 && self.patience_secs(key).is_none() && Heuristic::Bystanders.is_on()
     }
 
     /// Whether a client waits for longer than others do, more often than it gives up.
@@ -107,7 +108,8 @@ impl ClientPatience {
             let is_current = |at| client.longest_give_up.is_none() || is_remembered(at, typical_secs, now);
             client.long_wait_at.is_some_and(is_current)
         };
-        self.is_patience_presumed || self.is_bystander(key) || self.find(key).is_some_and(has_waited_long)
+        let has_shown_patience = self.is_patience_presumed || self.find(key).is_some_and(has_waited_long);
+        self.is_bystander(key) || (has_shown_patience && Heuristic::PatientClients.is_on())
     }
 
     pub(super) fn record_give_up(&mut self, key: ClientKey, waited_secs: f64, now: f64) {

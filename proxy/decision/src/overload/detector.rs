@@ -13,6 +13,7 @@ use std::ops::Range;
 use super::incident::{Incident, QueueEvidence, Waste};
 use super::line::{AnswerLine, LineShape};
 use super::{AdmissionTicket, Arrival, Criticality, Ending};
+use crate::switches::Heuristic;
 
 /// The throughput is measured over at least this time and this many answers.
 const THROUGHPUT_SECS_MIN: f64 = 2.0;
@@ -165,12 +166,13 @@ pub(super) struct CollapseDetector {
 
 impl CollapseDetector {
     pub(super) fn is_chronic(&self, kind: u8) -> bool {
-        self.chronic_kinds & kind_bit(kind) != 0
+        self.chronic_kinds & kind_bit(kind) != 0 && Heuristic::ChronicKinds.is_on()
     }
 
     /// Whether a caller that gives up after `waited_secs` proves nothing, because such requests are not that fast.
     pub(super) fn is_hasty(&self, kind: u8, waited_secs: f64) -> bool {
-        self.usual_secs(kind).is_none_or(|usual_secs| waited_secs < HASTY_RATIO * usual_secs)
+        let ratio = if Heuristic::HastyCallers.is_on() { HASTY_RATIO } else { 0.0 };
+        self.usual_secs(kind).is_none_or(|usual_secs| waited_secs < ratio * usual_secs)
     }
 
     fn usual_secs(&self, kind: u8) -> Option<f64> {
@@ -188,7 +190,7 @@ impl CollapseDetector {
 
     /// Whether an overload has ended so recently that it may well return.
     pub(super) fn expects_relapse(&self, now: f64) -> bool {
-        self.was_relieved_within(RELAPSE_SECS, now)
+        self.was_relieved_within(RELAPSE_SECS, now) && Heuristic::Relapse.is_on()
     }
 
     fn was_relieved_within(&self, secs: f64, now: f64) -> bool {
@@ -348,9 +350,11 @@ impl CollapseDetector {
         }
 
         let is_new = |calls: &Range<f64>| now < calls.start + NEW_FAILOVER_PATIENCES * waste.waited_secs;
-        let is_new_failover =
-            ticket.arrival.criticality == Criticality::Failover && self.failover.as_ref().is_some_and(is_new);
-        match (self.line.shape_ahead_of(ticket, now), is_new_failover) {
+        let is_new_failover = ticket.arrival.criticality == Criticality::Failover
+            && self.failover.as_ref().is_some_and(is_new)
+            && Heuristic::FailoverEvidence.is_on();
+        let line = self.line.shape_ahead_of(ticket, now).filter(|_| Heuristic::LineEvidence.is_on());
+        match (line, is_new_failover) {
             (Some(LineShape::Growing), true) => QueueEvidence::Strong,
             (Some(LineShape::Growing), false) | (Some(LineShape::Short), true) => QueueEvidence::Present,
             _ if self.was_in_crowd(ticket, waste, now) => QueueEvidence::Present,
@@ -367,7 +371,7 @@ impl CollapseDetector {
         let had_to_wait = ahead >= (answered / 2.0).max(answerable / SLOWDOWN_RATIO_MAX)
             && ahead >= CROWD_RATIO * usual_ahead + CROWD_MARGIN;
         let has_moved_up = answered >= ahead / 2.0 && now - self.silent_since < waited_secs / 2.0;
-        self.answers >= WELL_ANSWERS_MIN && had_to_wait && has_moved_up
+        self.answers >= WELL_ANSWERS_MIN && had_to_wait && has_moved_up && Heuristic::CrowdEvidence.is_on()
     }
 
     fn end_incident_if_over(&mut self, now: f64) {
@@ -382,10 +386,12 @@ impl CollapseDetector {
         let silent_patiences = (now - self.silent_since) / patience_secs;
 
         let has_queue = incident.is_explained_by_queue(now) && (incident.is_collapse(now) || self.expects_relapse(now));
-        let is_refilled =
-            self.gap >= REFILL_ABANDONED_MIN && self.was_relieved_within(REFILL_PATIENCES * patience_secs, now);
+        let is_refilled = self.gap >= REFILL_ABANDONED_MIN
+            && self.was_relieved_within(REFILL_PATIENCES * patience_secs, now)
+            && Heuristic::Refill.is_on();
         let is_silent = f64::from(self.gap) >= SILENCE_ABANDONED_MIN + SILENCE_GAP_RATIO * self.usual_gap
-            && silent_patiences >= SILENCE_PATIENCES;
+            && silent_patiences >= SILENCE_PATIENCES
+            && Heuristic::SilenceTrial.is_on();
 
         let usual = self.kinds.iter().filter(|record| kinds & kind_bit(record.kind) != 0);
         let usual_secs = usual.map(|record| f64::from(record.usual_secs)).fold(0.0, f64::max);

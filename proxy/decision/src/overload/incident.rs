@@ -1,6 +1,7 @@
 //! A time in which callers often give up, and the evidence that a queue has made it a collapse.
 
 use super::detector::kind_bit;
+use crate::switches::Heuristic;
 
 /// An incident's score rises by 1 for each abandoned request, up to the maximum, and falls by this for each timely
 /// answer. The incident ends at 0, so it lasts while more than a fifth of the work is wasted.
@@ -130,7 +131,7 @@ impl Incident {
     pub(super) fn is_explained_by_queue(&self, now: f64) -> bool {
         let is_young = self.abandoned <= YOUNG_ABANDONED || now < self.began_at + YOUNG_PATIENCES * self.patience_secs;
         let is_explained = self.abandoned >= ONSET_REQUESTS && self.explained >= ONSET_EXPLAINED_MIN;
-        is_young && (is_explained || self.is_proven_onset())
+        (is_young || !Heuristic::YoungIncident.is_on()) && (is_explained || self.is_proven_onset())
     }
 
     fn is_proven_onset(&self) -> bool {
@@ -142,14 +143,14 @@ impl Incident {
         let Streak { length, late_answers, began_at } = self.streak;
         let length_min = if self.is_proven_onset() {
             ONSET_PROVEN_MIN
-        } else if self.is_sudden && self.abandoned <= SUDDEN_ABANDONED_MAX {
+        } else if self.is_sudden && self.abandoned <= SUDDEN_ABANDONED_MAX && Heuristic::SuddenStreak.is_on() {
             SUDDEN_STREAK_MIN
         } else {
             STREAK_MIN
         };
         length >= length_min
             && now >= began_at + STREAK_PATIENCES * self.patience_secs
-            && late_answers / LATE_ANSWERS_MAX <= length
+            && (late_answers / LATE_ANSWERS_MAX <= length || !Heuristic::LateAnswerVeto.is_on())
     }
 
     /// Continues the incident after a limit has not helped. No queue explains it then.

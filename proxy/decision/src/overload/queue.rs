@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use super::{Arrival, Criticality, WaiterId};
+use crate::switches::Heuristic;
 
 /// The most bytes of waiting requests. Their bodies stay unread, and more would fill an HTTP/2 connection's window of
 /// 4 MiB, so that no admitted request on it could send its own.
@@ -58,8 +59,8 @@ impl WaitQueue {
 
     /// Whether a request fits. A quarter of the queue is reserved for regular requests.
     pub(super) fn has_room_for(&self, waiter: &Waiter) -> bool {
-        let is_regular = waiter.arrival.criticality == Criticality::Regular;
-        self.bytes + waiter.bytes() <= if is_regular { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 4 * 3 }
+        let may_fill = waiter.arrival.criticality == Criticality::Regular || !Heuristic::RegularReserve.is_on();
+        self.bytes + waiter.bytes() <= if may_fill { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 4 * 3 }
     }
 
     /// Counts the requests that would be served before a new one.
@@ -95,7 +96,8 @@ impl WaitQueue {
             lane.overdue.pop_front_if(|first| has_outwaited(first)).or_else(|| lane.fresh.pop_front())
         };
         let next = self.lanes.iter_mut().find_map(promising);
-        let next = next.or_else(|| self.lanes.iter_mut().find_map(|lane| lane.overdue.pop_back()));
+        let pop_overdue = if Heuristic::OverdueNewestFirst.is_on() { VecDeque::pop_back } else { VecDeque::pop_front };
+        let next = next.or_else(|| self.lanes.iter_mut().find_map(|lane| pop_overdue(&mut lane.overdue)));
         self.count_out(next)
     }
 

@@ -294,7 +294,7 @@ fn limits_after(calls: Vec<ScriptedCall>) -> bool {
         for (ended_at, ticket, ending) in open.extract_if(.., |(ended_at, ..)| *ended_at <= now) {
             limiter.finish(&ticket, ending, ended_at);
         }
-        if let Admission::Admitted(ticket) = limiter.arrive(arrival, now) {
+        if let Admission::Admitted(ticket) = limiter.admit(arrival, now) {
             open.push((now + secs, ticket, ending));
             open.sort_by(|one, other| one.0.total_cmp(&other.0));
         }
@@ -403,9 +403,9 @@ fn patient_client_passes_a_trial_unless_its_request_was_refused_elsewhere() {
     limiter.limit = Some(ActiveLimit::Adaptive(Box::new(AdaptiveLimit::new(&silence, 0.0))));
 
     for _ in 0..3 {
-        assert!(matches!(limiter.arrive(Arrival::default(), 0.0), Admission::Admitted(_)));
+        assert!(matches!(limiter.admit(Arrival::default(), 0.0), Admission::Admitted(_)));
     }
-    assert!(matches!(limiter.arrive(Arrival { was_refused: true, ..Arrival::default() }, 0.0), Admission::Queued(_)));
+    assert!(matches!(limiter.admit(Arrival { was_refused: true, ..Arrival::default() }, 0.0), Admission::Queued(_)));
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn patient_client_is_remembered_while_a_relapse_is_likely() {
     limiter.detector.resume(Conclusion::Relieved, 0.0);
 
     for (now, expected) in [(100.0, true), (130.0, false)] {
-        let Admission::Admitted(ticket) = limiter.arrive(Arrival::default(), now) else { panic!("no limit") };
+        let Admission::Admitted(ticket) = limiter.admit(Arrival::default(), now) else { panic!("no limit") };
         limiter.finish(&ticket, Ending::Answered, now + 0.2);
         assert_eq!(limiter.clients.takes_late_answers(ClientKey::default()), expected, "at {now} s");
     }
@@ -434,11 +434,11 @@ fn fixed_limit_protects_from_the_first_call() {
 fn abandoned_request_keeps_its_slot_for_the_usual_latency() {
     let mut limiter = fixed(1);
     for (began_at, ending, ended_at) in [(0.0, Ending::Answered, 0.5), (1.0, Ending::Abandoned, 1.1)] {
-        let Admission::Admitted(ticket) = limiter.arrive(Arrival::default(), began_at) else { panic!("a free slot") };
+        let Admission::Admitted(ticket) = limiter.admit(Arrival::default(), began_at) else { panic!("a free slot") };
         limiter.finish(&ticket, ending, ended_at);
     }
 
-    assert!(matches!(limiter.arrive(Arrival::default(), 1.2), Admission::Queued(_)));
+    assert!(matches!(limiter.admit(Arrival::default(), 1.2), Admission::Queued(_)));
     assert!(limiter.next_verdict(1.4).is_none());
     assert!(matches!(limiter.next_verdict(1.5), Some((_, Some(_)))));
 }
@@ -447,13 +447,13 @@ fn abandoned_request_keeps_its_slot_for_the_usual_latency() {
 fn fixed_limit_refuses_nothing_while_no_request_ends() {
     let mut limiter = fixed(1);
     let upload = Arrival { body_len: Some(1 << 20), ..Arrival::default() };
-    assert!(matches!(limiter.arrive(upload, 0.0), Admission::Admitted(_)));
+    assert!(matches!(limiter.admit(upload, 0.0), Admission::Admitted(_)));
 
     for _ in 0..2 {
-        assert!(matches!(limiter.arrive(upload, 3.5), Admission::Queued(_)));
+        assert!(matches!(limiter.admit(upload, 3.5), Admission::Queued(_)));
     }
     assert!(limiter.next_verdict(60.0).is_none());
-    assert!(matches!(limiter.arrive(upload, 60.0), Admission::Admitted(_)), "the queue is full");
+    assert!(matches!(limiter.admit(upload, 60.0), Admission::Admitted(_)), "the queue is full");
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn queue_is_bounded_by_requests_and_by_their_bytes() {
     for (body_len, expected) in [(0, 4_096), (64 << 10, 32), (1 << 30, 2)] {
         let mut limiter = fixed(1);
         let arrival = Arrival { body_len: Some(body_len), ..Arrival::default() };
-        let queued = (0..5_000).filter(|_| matches!(limiter.arrive(arrival, 0.0), Admission::Queued(_)));
+        let queued = (0..5_000).filter(|_| matches!(limiter.admit(arrival, 0.0), Admission::Queued(_)));
         assert_eq!(queued.count(), expected);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{plan, uses_export_steering};
+use super::plan;
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::Preference;
 use isthmus_model::view::{Extent, Service};
@@ -31,7 +31,7 @@ pub fn deciding_rule(service: &Service, port: u16, local_cluster: &ClusterName) 
         ),
         None => format!("the exports ({claims})"),
     };
-    let overruled = (!claims.is_empty() && !uses_export_steering(service, port))
+    let overruled = (!claims.is_empty() && !service.uses_export_steering(port))
         .then(|| format!("it overrules the exports ({claims})"));
     let evacuated = standings().filter(|(_, standing)| standing.evacuated_permille > 0);
     let evacuated = evacuated

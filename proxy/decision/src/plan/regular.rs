@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{WHOLE, cluster_shares, remote, uses_export_steering};
+use super::{WHOLE, cluster_shares, remote};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::LocalityShare;
@@ -50,7 +50,7 @@ fn usual_shares<'a>(service: &'a Service, port: u16, own: &'a ClusterName) -> BT
     let mut exporters = exporters(service, port, own);
     let best_rank = exporters.iter().map(|exporter| TrafficClaim::rank(exporter.claim)).min();
     let stays_local = service.steering().is_some_and(|steering| steering.prefers_local)
-        && uses_export_steering(service, port)
+        && service.uses_export_steering(port)
         && exporters.iter().any(|exporter| exporter.cluster == own);
     exporters.retain(|exporter| {
         if stays_local { exporter.cluster == own } else { Some(TrafficClaim::rank(exporter.claim)) == best_rank }
@@ -86,16 +86,12 @@ fn give_to_nearest<'a>(shares: &mut BTreeMap<&'a ClusterName, u32>, members: &[&
 
 fn exporters<'a>(service: &'a Service, port: u16, own: &'a ClusterName) -> Vec<UsualExporter<'a>> {
     let localities = service.locality_shares(port);
-    let steering = service.steering().filter(|_| uses_export_steering(service, port));
-    let claim_of = |cluster| steering.and_then(|steering| steering.for_cluster(cluster).claim);
-
-    let is_local = service.exported_here || (service.offers_local_instances() && !service.endpoints.is_empty());
     let counted = service.endpoints.iter().filter(|endpoint| service.counts_endpoint(endpoint)).count();
-    let local = is_local.then(|| UsualExporter {
+    let local = service.has_local_offer().then(|| UsualExporter {
         cluster: own,
         proximity: Proximity::SameCluster,
         locality_share: localities.iter().position(|share| share.own),
-        claim: claim_of(None),
+        claim: service.claim_of(port, None),
         instances: u32::try_from(counted).unwrap_or(u32::MAX).max(1),
     });
 
@@ -103,7 +99,7 @@ fn exporters<'a>(service: &'a Service, port: u16, own: &'a ClusterName) -> Vec<U
         cluster: &backend.cluster.name,
         proximity: remote::proximity(service, port, &backend.cluster),
         locality_share: LocalityShare::of(localities, &backend.cluster.locality),
-        claim: claim_of(Some(&backend.cluster.name)),
+        claim: service.claim_of(port, Some(&backend.cluster.name)),
         instances: backend.capacity.total.max(1),
     });
     local.into_iter().chain(remotes).collect()

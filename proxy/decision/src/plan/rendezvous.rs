@@ -41,7 +41,7 @@ impl<T> AffinityTable<T> {
         plan: &LocalityPlan,
         own: &ClusterName,
         port: u16,
-        state_of: impl Fn(&Priority, &Upstream) -> T,
+        mut state_of: impl FnMut(&Priority, &Upstream) -> T,
     ) -> Self {
         let mut levels = Vec::new();
         let mut levels_by_cluster: BTreeMap<&ClusterName, Rendezvous<usize>> = BTreeMap::new();
@@ -78,7 +78,7 @@ fn level_members<T>(
     level: &Priority,
     own: &ClusterName,
     port: u16,
-    state_of: impl Fn(&Upstream) -> T,
+    mut state_of: impl FnMut(&Upstream) -> T,
 ) -> Rendezvous<LevelMember<T>> {
     let mut members = Rendezvous::default();
     let mut pools: BTreeMap<&ClusterName, Vec<&Upstream>> = BTreeMap::new();

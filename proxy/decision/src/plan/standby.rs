@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::steered::cluster_sort_key;
-use super::{Upstream, UpstreamKey, WHOLE, is_closed_standby, remote, uses_export_steering};
+use super::{Upstream, UpstreamKey, WHOLE, remote};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::node::NodeId;
@@ -181,34 +181,21 @@ fn healthy_endpoints(service: &Service, port: u16) -> impl Iterator<Item = &Endp
 
 /// Lists the clusters that offer `port` and that a decision may open, all closed.
 fn exporters(service: &Service, port: u16) -> impl Iterator<Item = ExporterState> {
-    let is_local = service.exported_here || (service.offers_local_instances() && !service.endpoints.is_empty());
-    let local = is_local.then(|| (None, healthy_endpoints(service, port).next().is_some()));
-    let remotes = service.remotes.iter().filter(move |remote| remote.ports.contains(&port));
-    let remotes = remotes.map(|remote| (Some(remote.cluster.clone()), remote.capacity.ready > 0));
-    let steering = service.steering().filter(|_| uses_export_steering(service, port));
-
-    let all =
-        local.into_iter().chain(remotes).map(move |(cluster, has_instance): (Option<Arc<RemoteCluster>>, bool)| {
-            let name = cluster.as_ref().map(|cluster| &cluster.name);
-            ExporterState {
-                steering: steering.map(|steering| steering.for_cluster(name)).unwrap_or_default(),
-                cluster,
-                skip_reason: (!has_instance).then_some(SkipReason::NoInstance),
-                is_open: false,
-                is_skipped: false,
-            }
-        });
-    all.filter(move |exporter| !is_closed_standby(service, port, exporter.name()))
-}
-
-/// Whether the clusters that offer `port` differ in priority.
-#[must_use]
-pub fn has_standby(service: &Service, port: u16) -> bool {
-    if service.steering().is_none() {
-        return false;
-    }
-    let mut ranks = exporters(service, port).map(|exporter| exporter.rank());
-    ranks.next().is_some_and(|first| ranks.any(|rank| rank != first))
+    let steering = service.steering().filter(|_| service.uses_export_steering(port));
+    service.exporters(port).map(move |remote| {
+        let has_instance = match remote {
+            Some(remote) => remote.capacity.ready > 0,
+            None => healthy_endpoints(service, port).next().is_some(),
+        };
+        let name = remote.map(|remote| &remote.cluster.name);
+        ExporterState {
+            steering: steering.map(|steering| steering.for_cluster(name)).unwrap_or_default(),
+            cluster: remote.map(|remote| remote.cluster.clone()),
+            skip_reason: (!has_instance).then_some(SkipReason::NoInstance),
+            is_open: false,
+            is_skipped: false,
+        }
+    })
 }
 
 /// Returns the time for which all attempts at a cluster at this `round_trip` must fail before its standby opens.

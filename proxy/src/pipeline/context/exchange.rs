@@ -1,5 +1,6 @@
 //! A request, with the state that the stages attach to it.
 
+use isthmus_decision::balancer::RequestRank;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use isthmus_model::rules::http::Scheme;
 
 use super::{Connection, ConnectionScope, DownstreamPeer, Extensions};
 use crate::http::RequestBody;
-use crate::http::fields::{CLIENT_CERTIFICATE, RequestRank, client_certificate, set_forwarded_fields};
+use crate::http::fields::{CLIENT_CERTIFICATE, client_certificate, set_forwarded_fields};
 use crate::http::head::{Authority, BadRequest};
 use crate::http::upgrade::PendingUpgrade;
 use crate::net::limits::ConnectionPermit;

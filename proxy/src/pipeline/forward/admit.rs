@@ -1,6 +1,7 @@
 //! Passes a request through its instance's [overload protection](crate::upstream::admission), and records the
 //! instance's [progress](crate::upstream::progress).
 
+use isthmus_decision::balancer::RequestRank;
 use std::net::{IpAddr, SocketAddr};
 
 use http::header::{CONTENT_LENGTH, USER_AGENT};
@@ -12,16 +13,15 @@ use isthmus_model::view::Service;
 use super::UpstreamRequest;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
-use crate::http::fields::RequestRank;
 use crate::http::replay::Replay;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::context::{Connection, ConnectionScope, Exchange, PeerSession, is_grpc};
 use crate::upstream::admission::{Entry, Permit};
 use crate::upstream::application::AppError;
-use crate::upstream::balance::attempts::RetrySafety;
-use crate::upstream::balance::hangs::{CallKind, request_profile};
-use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
 use crate::upstream::progress::WatchedRequest;
+use isthmus_decision::call_kind::{CallKind, request_profile};
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
+use isthmus_decision::retry::RetrySafety;
 
 /// The paths of gRPC's health protocol.
 const GRPC_HEALTH_PATHS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];

@@ -1,12 +1,14 @@
 //! One attempt at one upstream, and the classification of its failure for retries and outlier detection.
 
+use crate::upstream::balance::outcome::no_local_port;
+use isthmus_decision::balancer::RequestRank;
+use isthmus_decision::failure::FailedStep;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::{Response, StatusCode, uri};
 use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Service, Site};
-use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::UpstreamRequest;
@@ -15,7 +17,7 @@ use super::direct::DirectVerdict;
 use super::watch::PendingAttempt;
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::strip_response;
-use crate::http::fields::{DeliveryStatus, RequestRank, take_delivery_status, take_denial, take_peer};
+use crate::http::fields::{DeliveryStatus, take_delivery_status, take_denial, take_peer};
 use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
@@ -24,10 +26,12 @@ use crate::pipeline::authorize::{DirectCall, DirectWatch};
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
 use crate::upstream::application::{AppError, ApplicationPool, PoolSettings, Reuse};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety, SessionFailure};
+use crate::upstream::balance::attempts::SessionFailure;
 use crate::upstream::balance::circuit_breaker::ResourceKind;
 use crate::upstream::session::{Lease, SessionLiveness, SessionTarget};
 use crate::upstream::stall::StallSignal;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
+use isthmus_decision::retry::RetrySafety;
 
 /// One attempt at one upstream.
 pub(super) struct Attempt<'a> {
@@ -102,7 +106,7 @@ impl Attempt<'_> {
     async fn send(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
         let UpstreamRequest { is_http2, body, .. } = self.outgoing;
         if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) =
-            (&*waiting.state.pick.destination, waiting.state.pick.key())
+            (waiting.state.pick.destination(), waiting.state.pick.key())
             && endpoint.sidecar_port.is_none()
         {
             let address = *address;
@@ -134,7 +138,8 @@ impl Attempt<'_> {
             let policy = destination.service.traffic_policy(destination.port.port);
             let over_tls = outgoing.tls_pool(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.application_pool());
-            let call = ProtectedCall::outbound(&destination.service, outgoing.client_address, waiting.state.pick.rank);
+            let call =
+                ProtectedCall::outbound(&destination.service, outgoing.client_address, waiting.state.pick.rank());
             let admitted = call.admit(plane, address, outgoing).await.map_err(AttemptFailure::busy)?;
             let reuse = outgoing.reuse_conditions(PoolSettings::from_policy(policy), false);
             let reuse = Reuse { watched: admitted.watched(), ..reuse };
@@ -182,7 +187,7 @@ impl Attempt<'_> {
         let sessions = plane.sessions();
         let service = &destination.service.name;
         let pending = pick.try_acquire(ResourceKind::Pending).map_err(AttemptFailure::no_capacity)?;
-        let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service, site };
+        let callee = SessionTarget { destination: pick.destination(), key: pick.key(), service, site };
         let lease = match outgoing.private {
             Some(private) => Box::pin(sessions.lease_private(private, callee, stall_signal)).await?,
             None => sessions.lease_stream(callee, stall_signal).await?,
@@ -238,11 +243,11 @@ fn stated_rank(pick: &Pick, service: &Service) -> Option<RequestRank> {
         && service.subset.is_none()
         && service.alias.is_none()
         && service.instance.is_none();
-    let is_assumed = pick.rank == RequestRank::default()
+    let is_assumed = pick.rank() == RequestRank::default()
         && service.steering.is_none()
         && !service.options.may_have_standby
         && (pick.key().cluster().is_none() || is_whole_import);
-    (!is_assumed).then_some(pick.rank)
+    (!is_assumed).then_some(pick.rank())
 }
 
 /// The reason why an attempt got no response.
@@ -278,9 +283,10 @@ pub(in crate::pipeline) fn check_delivery<B>(
         }
         DeliveryStatus::SessionOver => {
             lease.retire();
-            AttemptFailure { is_session_over: true, ..AttemptFailure::not_delivered(Cause::Identity, reason) }.into()
+            AttemptFailure { is_session_over: true, ..AttemptFailure::not_delivered(FailedStep::Identity, reason) }
+                .into()
         }
-        DeliveryStatus::NotSent => AttemptFailure::not_delivered(Cause::Instance, reason).into(),
+        DeliveryStatus::NotSent => AttemptFailure::not_delivered(FailedStep::Instance, reason).into(),
         DeliveryStatus::Busy => when_busy(reason).into(),
         DeliveryStatus::Broken => AttemptFailure::no_response(Delivery::Unknown, reason).into(),
         DeliveryStatus::Closed => AttemptFailure::no_response(Delivery::Ended, reason).into(),
@@ -291,15 +297,15 @@ impl AppError {
     fn into_attempt_error(self, is_http2: bool) -> AttemptError {
         AttemptError::Failed(match (&self, self.delivery_state(false)) {
             (Self::Response(_, status, _), _) => return AttemptError::Refused(Error::new(*status, self.to_string())),
-            (Self::NoLocalPort(exhausted), _) => AttemptFailure::no_local_port(*exhausted),
+            (Self::NoLocalPort(exhausted), _) => no_local_port(*exhausted),
             (_, delivery) if delivery.may_be_delivered() => AttemptFailure::no_response(delivery, self),
             (_, Delivery::NoCapacity) => AttemptFailure::no_capacity(self),
             // With HTTP/2, the request was already retried a few times.
             (Self::Exchange(..), _) if is_http2 => AttemptFailure {
                 delivery: Delivery::NoCapacity,
-                ..AttemptFailure::not_delivered(Cause::Instance, self)
+                ..AttemptFailure::not_delivered(FailedStep::Instance, self)
             },
-            _ => AttemptFailure::not_delivered(Cause::Instance, self),
+            _ => AttemptFailure::not_delivered(FailedStep::Instance, self),
         })
     }
 }

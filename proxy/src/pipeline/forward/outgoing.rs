@@ -1,5 +1,9 @@
 //! A request on its way out, and its form for an application or another data plane.
 
+use isthmus_decision::balancer::CallProperties;
+use isthmus_decision::balancer::RequestRank;
+use isthmus_decision::failure::FailedStep;
+use isthmus_model::view::{Service, Site};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,7 +16,6 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, uri};
 use isthmus_model::rules::http::{Retry, RouteRule};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
-use isthmus_wire::observe::Cause;
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
@@ -21,7 +24,7 @@ use super::{CallAuthorizers, OutboundCall};
 use crate::data_plane::DataPlane;
 use crate::http::absolute_form::{AbsoluteForm, Inspected};
 use crate::http::body::BodyError;
-use crate::http::fields::{PeerFields, RequestRank};
+use crate::http::fields::PeerFields;
 use crate::http::head::{Authority, HTTP_PORT, absolute, with_body};
 use crate::http::replay::Replay;
 use crate::http::spelling::HeaderCase;
@@ -34,9 +37,10 @@ use crate::pipeline::context::{
     Connection, Error, Exchange, RequestPeer, ServiceDestination, dry_run_authority, is_dry_run, is_grpc,
 };
 use crate::upstream::application::{ApplicationPool, PoolSettings, Reuse};
-use crate::upstream::balance::attempts::{AttemptFailure, BalancerContext, Delivery, RetrySafety};
-use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::private::PrivateUpstream;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
+use isthmus_decision::outcome::AttemptOutcome;
+use isthmus_decision::retry::RetrySafety;
 
 /// An outgoing request, which can be resent.
 pub(super) struct UpstreamRequest<'a> {
@@ -195,19 +199,27 @@ impl<'a> UpstreamRequest<'a> {
         }
     }
 
-    /// Returns the request's properties for picking the first destination. `client` is the source address of its
-    /// connection.
-    pub(super) fn pick_criteria(&self, client: Option<IpAddr>) -> BalancerContext<'_> {
-        let request = Some((self.head.method(), self.head.uri()));
-        let preferred = self.private.and_then(PrivateUpstream::destination);
-        let is_mirror = self.head.extensions().get::<IsMirror>().is_some();
-        BalancerContext {
+    /// Describes the request to the balancer of `port`.
+    pub(super) fn call_properties<'c>(
+        &'c self,
+        service: &Arc<Service>,
+        port: u16,
+        site: &'c Site,
+        client: Option<IpAddr>,
+    ) -> CallProperties<'c> {
+        CallProperties {
+            service: service.clone(),
+            port,
+            own_cluster: &site.cluster,
+            request: Some((self.head.method(), self.head.uri())),
+            safety: self.retry_safety(),
+            retry: self.retry,
+            deadline: self.deadline.map(Into::into),
             client,
-            request,
             affinity: self.client,
-            preferred,
+            preferred: self.private.and_then(PrivateUpstream::destination),
             is_dry_run: is_dry_run(self.head),
-            is_mirror,
+            is_mirror: self.head.extensions().get::<IsMirror>().is_some(),
         }
     }
 
@@ -258,7 +270,7 @@ impl<'a> UpstreamRequest<'a> {
             status: StatusCode::GATEWAY_TIMEOUT,
             ending,
             reason: "the upstream did not answer in time".to_owned(),
-            cause: Cause::Connection,
+            step: FailedStep::Connection,
             is_session_over: false,
         }
     }

@@ -1,11 +1,13 @@
 //! Reports to the balancer the outcomes that an attempt's result does not cover: the client disconnects, or the
 //! response fails after its headers.
 
+use crate::upstream::balance::outcome::abandoned_outcome;
+use crate::upstream::balance::outcome::head_outcome;
+use isthmus_decision::balancer::Observation;
 use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
-use isthmus_decision::plan::standby::has_standby;
 use isthmus_model::view::Service;
 use tokio::time::Instant;
 
@@ -17,10 +19,9 @@ use crate::http::replay::ClientFailureFlag;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::context::is_dry_run;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::Attempts;
-use crate::upstream::balance::hangs::CallKind;
-use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
 use crate::upstream::session::{Lease, SessionLiveness};
+use isthmus_decision::call_kind::CallKind;
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 
 /// An attempt that waits for its response. A drop before [`mark_finished`](Self::mark_finished) means that the client
 /// has disconnected, or that another attempt has won.
@@ -37,7 +38,7 @@ impl<'a> PendingAttempt<'a> {
 
     /// Records that the request is sent through the session of `lease`.
     pub(super) fn record_sent(&mut self, lease: &Lease) {
-        self.state.pick.restart_timer(Instant::now());
+        self.state.pick.restart_timer(Instant::now().into_std());
         self.state.session = Some(lease.liveness().clone());
     }
 
@@ -45,11 +46,11 @@ impl<'a> PendingAttempt<'a> {
     /// request is known to have arrived: a route's timeout can be shorter than the time in which pings detect a loss.
     pub(super) fn is_timeout_unconfirmed(&self, service: &Service) -> bool {
         let session = self.state.session.as_deref();
-        if !has_standby(service, self.port) {
+        if !service.balancing(self.port).has_standby {
             return session.is_some_and(SessionLiveness::is_stalled);
         }
         let is_sent = self.outgoing.is_some_and(|outgoing| outgoing.is_sent.load(Ordering::Relaxed));
-        !is_sent || session.is_some_and(|session| !session.confirms_delivery(self.state.pick.waiting_since()))
+        !is_sent || session.is_some_and(|session| !session.confirms_delivery(self.state.pick.waiting_since().into()))
     }
 
     pub(super) fn mark_finished(&mut self) {
@@ -62,12 +63,8 @@ impl Drop for PendingAttempt<'_> {
         let Some(outgoing) = self.outgoing.filter(|outgoing| !outgoing.is_detached()) else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::from_call(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
-            let ending = AttemptOutcome::for_abandoned_call(
-                kind,
-                self.state.pick.waiting_since(),
-                self.state.session.as_deref(),
-            );
-            self.state.pick.record_ending(ending, Instant::now());
+            let ending = abandoned_outcome(kind, self.state.pick.waiting_since().into(), self.state.session.as_deref());
+            self.state.pick.record_ending(ending);
         }
     }
 }
@@ -82,20 +79,15 @@ pub(super) struct RespondingAttempt {
 
 impl RespondingAttempt {
     /// Records the head of `response`.
-    pub(super) fn new(
-        mut pick: Pick,
-        response: &Response<Body>,
-        outgoing: &UpstreamRequest<'_>,
-        attempts: &Attempts<'_>,
-    ) -> Self {
-        let ending = AttemptOutcome::from_response_head(response);
+    pub(super) fn new(mut pick: Pick, response: &Response<Body>, outgoing: &UpstreamRequest<'_>) -> Self {
+        let ending = head_outcome(response);
         let is_final = ending.health_outcome() != HealthOutcome::Healthy
             || response.body().is_end_stream()
             || is_dry_run(outgoing.head);
         if is_final {
-            attempts.record_ending(&pick, ending);
+            pick.record_ending(ending);
         } else {
-            pick.record_response_start(Instant::now());
+            pick.record(Observation::ResponseStarted);
         }
         Self {
             pick,
@@ -117,14 +109,14 @@ impl BodyGuard for RespondingAttempt {
             // A policy is not the upstream's failure, nor is an idle timeout: a stream may pause indefinitely.
             BodyEnd::Failed(_) => by_head,
         };
-        self.pick.record_ending(ending, Instant::now());
+        self.pick.record_ending(ending);
     }
 }
 
 impl Drop for RespondingAttempt {
     fn drop(&mut self) {
         if let Some(by_head) = self.provisional_ending {
-            self.pick.record_ending(by_head, Instant::now());
+            self.pick.record_ending(by_head);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Opens a byte stream to the first upstream of a service that accepts it.
 
+use crate::upstream::balance::outcome::no_local_port;
+use isthmus_decision::balancer::{CallProperties, Observation};
+use isthmus_decision::failure::FailedStep;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +14,6 @@ use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
 use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
-use isthmus_wire::observe::Cause;
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 
@@ -39,13 +41,12 @@ use crate::pipeline::forward::{
 };
 use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{
-    AttemptFailure, AttemptPolicy, AttemptStart, Attempts, BalancerContext, Destinations, HedgeState, RetrySafety,
-};
+use crate::upstream::balance::attempts::{AttemptStart, Attempts, Destinations, HedgeState};
 use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
-use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::session::{Lease, SessionTarget};
 use crate::upstream::stall::StallSignal;
+use isthmus_decision::failure::AttemptFailure;
+use isthmus_decision::outcome::AttemptOutcome;
 
 /// A byte stream to an instance of a service.
 pub(super) struct UpstreamTunnel {
@@ -115,7 +116,7 @@ impl UpstreamTunnel {
 
     /// Copies to and from `client` until both sides have ended, starting with `said`, the bytes already read from the
     /// instance.
-    pub(super) async fn copy(self, said: Bytes, client: impl ByteStream) -> io::Result<()> {
+    pub(super) async fn copy(mut self, said: Bytes, client: impl ByteStream) -> io::Result<()> {
         if let Some(port) = self.http_only_port {
             return Err(io::Error::other(opaque::http_only_reason(port)));
         }
@@ -125,7 +126,7 @@ impl UpstreamTunnel {
         };
         let session = lease.as_ref().map(|lease| &**lease.liveness());
         let mut client =
-            WatchedClient::new(TrackedClient::new(client, self.turns), &self.pick, session, self.ends.port);
+            WatchedClient::new(TrackedClient::new(client, self.turns), &mut self.pick, session, self.ends.port);
         let flow = self.ends.begin();
         copy(&mut client, &mut Prefixed::new(said, stream), self.close_conditions, Some(flow.bytes())).await
     }
@@ -148,7 +149,7 @@ impl UpstreamTunnel {
         self.transport = match (self.transport, tls) {
             (TunnelTransport::Direct(stream), Some(tls)) => {
                 let secured = tls.start_tls(stream, DownstreamProtocol::Bytes).await;
-                let record = |_: &_| self.pick.record_ending(AttemptOutcome::ConnectionBroken, Instant::now());
+                let record = |_: &_| self.pick.record_ending(AttemptOutcome::ConnectionBroken);
                 TunnelTransport::Secured(secured.inspect_err(record)?, None)
             }
             (unchanged, _) => unchanged,
@@ -170,11 +171,11 @@ impl UpstreamTunnel {
 
 /// Returns a retriable failure. No client bytes have been sent yet, so a retry is safe after any error.
 fn undelivered_failure(error: impl ToString) -> AttemptFailure {
-    AttemptFailure::not_delivered(Cause::Connection, error)
+    AttemptFailure::not_delivered(FailedStep::Connection, error)
 }
 
 fn connect_failure(error: io::Error) -> AttemptFailure {
-    PortsExhausted::find_in(&error).map_or_else(|| undelivered_failure(error), AttemptFailure::no_local_port)
+    PortsExhausted::find_in(&error).map_or_else(|| undelivered_failure(error), no_local_port)
 }
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
@@ -227,13 +228,12 @@ pub(super) async fn open_with(
     let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
     let balancer = plane.balancer();
     let sessions = plane.sessions();
-    let budget = &service.traffic_policy(port).retries;
-    let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
-    let rules = AttemptPolicy { safety: RetrySafety::Connection, retry: None, budget, deadline: None };
+    let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port, body: None };
     let affinity = connection_key(service, port, source, balancer);
-    let preferred = options.preferred.map(UpstreamKey::Local).filter(|key| !traffic.is_ejected(key, Instant::now()));
-    let call = BalancerContext { client: source, affinity, preferred, ..BalancerContext::default() };
-    let mut attempts = Attempts::new(destinations, call, None, rules);
+    let is_usable = |key: &UpstreamKey| !traffic.decide(|state, now| state.is_ejected(key, now));
+    let preferred = options.preferred.map(UpstreamKey::Local).filter(is_usable);
+    let plain = CallProperties::new(service.clone(), port, &site.cluster, None);
+    let mut attempts = Attempts::new(destinations, CallProperties { client: source, affinity, preferred, ..plain });
     let stall_signals = Default::default();
     let mut hedged = HedgeState::new(&stall_signals);
     let start = |start, stall_signal| {
@@ -246,7 +246,7 @@ pub(super) async fn open_with(
     while let Some((mut pick, opened)) = attempts.next_result(&mut hedged, start).await {
         match opened {
             Ok(OpenedTransport { transport, pair, forbidden }) => {
-                pick.record_opened(Instant::now());
+                pick.record(Observation::Opened);
                 let telemetry = plane.telemetry().clone();
                 let upstream = Some(pick.key().address());
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
@@ -269,13 +269,13 @@ pub(super) async fn open_with(
                 return Ok(tunnel);
             }
             Err(AttemptError::Refused(reason)) => {
-                attempts.record_ending(&pick, AttemptOutcome::Refused);
+                pick.record_ending(AttemptOutcome::Refused);
                 let message = format!("{destination} refuses this caller: {reason}");
                 let error = Error::new(StatusCode::SERVICE_UNAVAILABLE, message);
                 let denied_in = Some(pick.key().cluster().unwrap_or(&site.cluster).clone());
                 return Err(if reason.flag == DENIED { Error { flag: DENIED, denied_in, ..error } } else { error });
             }
-            Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
+            Err(AttemptError::Failed(failure)) => attempts.record_failure(&mut pick, failure),
         }
     }
     Err(no_response_error(plane, destination, attempts.failure()))
@@ -319,7 +319,7 @@ async fn open_at(
 ) -> Result<OpenedTransport, AttemptError> {
     let observer = plane.observer();
     let name = &destination.service.name;
-    if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
+    if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (pick.destination(), pick.key())
         && endpoint.sidecar_port.is_none()
     {
         let ingress = fields.ingress.as_ref();
@@ -329,9 +329,9 @@ async fn open_at(
     }
     let authority =
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
-    let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service: name, site };
+    let callee = SessionTarget { destination: pick.destination(), key: pick.key(), service: name, site };
     let lease = plane.sessions().lease_stream(callee, stall_signal).await?;
-    pick.restart_timer(Instant::now());
+    pick.restart_timer(Instant::now().into_std());
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::CONNECT;
     *request.uri_mut() = Uri::from(authority);

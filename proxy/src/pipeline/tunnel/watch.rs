@@ -1,6 +1,8 @@
 //! Reports to the balancer whether the server responds on a TCP connection, or either side closes it first. On the
 //! landing side, records the server's answers as its [progress](crate::upstream::progress).
 
+use crate::upstream::balance::outcome::abandoned_outcome;
+use isthmus_decision::balancer::Observation;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -17,10 +19,10 @@ use crate::net::socket::{BoxedStream, ByteStream};
 use crate::net::tcp::TcpStream;
 use crate::pipeline::context::{Connection, ConnectionScope};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::hangs::{CONNECTION_PROFILE, CallKind};
-use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::progress::InstanceProgress;
 use crate::upstream::session::SessionLiveness;
+use isthmus_decision::call_kind::{CONNECTION_PROFILE, CallKind};
+use isthmus_decision::outcome::AttemptOutcome;
 
 /// The minimum wait after which a client's close is recorded as an abandoned call. A client that closes sooner is
 /// probing the port, or only sends.
@@ -32,10 +34,9 @@ const REJECTION_WINDOW: Duration = Duration::from_secs(1);
 /// A client's stream that reports to the balancer whether the server responds.
 pub(super) struct WatchedClient<'a, S> {
     client: S,
-    /// The picked destination, until the server sends its first bytes.
-    unanswered: Option<&'a Pick>,
-    /// The picked destination, if each of its answers counts as progress.
-    watched: Option<&'a Pick>,
+    pick: &'a mut Pick,
+    /// Whether the server has sent no bytes yet, and has not ended the connection.
+    is_unanswered: bool,
     /// The session that carries the connection, if any does.
     session: Option<&'a SessionLiveness>,
     kind: CallKind,
@@ -47,34 +48,29 @@ pub(super) struct WatchedClient<'a, S> {
 }
 
 impl<'a, S> WatchedClient<'a, S> {
-    pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a SessionLiveness>, port: u16) -> Self {
+    pub(super) fn new(client: S, pick: &'a mut Pick, session: Option<&'a SessionLiveness>, port: u16) -> Self {
         let kind = CallKind::from_call(port, None);
-        let waits_since = pick.expects_greeting(kind).then(Instant::now);
-        let watched = pick.is_watched().then_some(pick);
-        Self { client, unanswered: Some(pick), watched, session, kind, has_sent: false, has_ended: false, waits_since }
+        let waits_since = pick.balancer().decide(|state, now| state.expects_greeting(kind).then_some(now.into()));
+        Self { client, pick, is_unanswered: true, session, kind, has_sent: false, has_ended: false, waits_since }
     }
 
     /// Records the attempt's outcome when the server ends the connection while the client still awaits its first bytes.
     fn record_unanswered(&mut self, ending: AttemptOutcome) {
-        let is_new = |pick: &Pick| !self.has_ended && pick.waiting_since().elapsed() < REJECTION_WINDOW;
-        if let Some(pick) = self.unanswered.take_if(|pick| self.waits_since.is_some() || is_new(pick)) {
-            pick.record_ending(ending, Instant::now());
+        let is_new = || !self.has_ended && Instant::from_std(self.pick.waiting_since()).elapsed() < REJECTION_WINDOW;
+        if self.is_unanswered && (self.waits_since.is_some() || is_new()) {
+            self.is_unanswered = false;
+            self.pick.record_ending(ending);
         }
     }
 
     fn record_answer(&mut self) {
         let has_sent = std::mem::take(&mut self.has_sent);
-        let Some(pick) = self.unanswered.take() else {
-            if let Some(pick) = self.watched.filter(|_| has_sent) {
-                pick.record_progress();
-            }
-            return;
-        };
-        if !has_sent {
-            pick.record_greeting(self.kind);
+        if std::mem::take(&mut self.is_unanswered) {
+            let since = self.waits_since.unwrap_or_else(Instant::now).into_std();
+            self.pick.record(Observation::FirstBytes { since, is_greeting: !has_sent });
+        } else if has_sent && self.pick.is_watched() {
+            self.pick.record(Observation::FurtherAnswer);
         }
-        let now = Instant::now();
-        pick.record_first_bytes(self.waits_since.unwrap_or(now), now);
     }
 }
 
@@ -94,13 +90,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
         self.has_sent |= buf.filled().len() > before;
-        let Some(pick) = self.unanswered else { return Poll::Ready(read) };
+        if !self.is_unanswered {
+            return Poll::Ready(read);
+        }
+
         let now = Instant::now();
         self.has_ended = buf.filled().len() == before;
         if !self.has_ended {
             self.waits_since = Some(now);
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= ABANDONED_WAIT_MIN) {
-            pick.record_ending_since(since, AttemptOutcome::for_abandoned_call(self.kind, since, self.session), now);
+            let outcome = abandoned_outcome(self.kind, since, self.session);
+            self.pick.record(Observation::ClientLeft { since: since.into_std(), outcome });
         }
         Poll::Ready(read)
     }
@@ -126,8 +126,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(pick) = self.unanswered.filter(|_| self.has_sent && self.has_ended) {
-            pick.record_silent_end();
+        if self.is_unanswered && self.has_sent && self.has_ended {
+            self.pick.record(Observation::SilentEnd);
         }
         self.record_unanswered(AttemptOutcome::Closed);
         Pin::new(&mut self.client).poll_shutdown(cx)

@@ -1,63 +1,29 @@
-//! Runs the attempts of one request or connection. `engine` decides whether and when another one follows, and `choice`
-//! where it goes.
+//! Runs the attempts of one request or connection, as its balancer decides them.
 //!
-//! A request that no upstream received is sent to another; after two failures in a group, it fails over to the next
-//! nearest clusters. A request that was sent is repeated once if that is harmless, or as its route says, within the
-//! retry budget. A stalled attempt continues while other sessions are opened, and a safe request is hedged.
-//! None of that reaches a closed standby: a call without another way waits for the decision (`standby`).
-//!
-//! A request that an overloaded instance refuses tries two others within the budget, unless it is sticky (`rank`).
-//!
-//! An attempt whose session is closing is resent on another session to the same destination, and stays one attempt.
+//! A stalled attempt continues while sessions to other destinations are opened (`race`), and may be hedged. An attempt
+//! whose session is closing is resent on another session to the same destination, and stays one attempt.
 
-mod choice;
-mod engine;
-mod failure;
-mod rank;
-mod standby;
+mod environment;
+mod race;
 
 use std::future::pending;
 use std::pin::Pin;
-use std::time::Duration;
 
-use choice::OpenDestinations;
-pub(crate) use choice::{BalancerContext, Destinations};
-pub use choice::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
-pub use engine::ATTEMPTS_MAX;
-use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryCost};
-pub(crate) use engine::{AttemptPolicy, RetrySafety};
-pub(crate) use failure::{AttemptFailure, Delivery};
+pub(crate) use environment::Destinations;
+use isthmus_decision::balancer::{CallProperties, CallState, Choice, NextStep, StallAction, StalledAttempt};
+use isthmus_decision::failure::AttemptFailure;
 use isthmus_decision::plan::UpstreamKey;
-use rank::Ranking;
 use tokio::time::{Instant, sleep_until};
 
-use crate::http::replay::Replay;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
-use crate::upstream::balance::hangs::CallKind;
-use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
 use crate::upstream::stall::{AttemptStall, StallSignal, WatchOutcome};
-
-/// A failure is prompt if it occurs within this time plus [`PROMPT_ROUND_TRIPS`] round trips. Destinations that took
-/// longer to fail are not retried, because the client would wait as long again.
-const PROMPT_FAILURE_TIME_MAX: Duration = Duration::from_millis(500);
-/// The round trips of a first request: TCP, TLS and HTTP.
-const PROMPT_ROUND_TRIPS: u32 = 3;
 
 /// The attempts of one request or connection.
 pub(crate) struct Attempts<'a> {
-    destinations: OpenDestinations<'a>,
-    call: BalancerContext<'a>,
-    body: Option<&'a Replay>,
-    engine: Engine<'a>,
-    /// The engine's last command; `None` before the first attempt has ended.
-    command: Option<AttemptCommand>,
-    tried: TriedDestinations,
-    ranking: Ranking,
-    /// The start of the last attempt.
-    began: Instant,
-    /// The circuit breaker's retry permit, held from the first retry on.
-    retry_permit: Option<BreakerPermit>,
+    destinations: Destinations<'a>,
+    call: CallState<'a>,
+    /// The start of the call, until the first choice has used it. That saves a reading of the clock.
+    began: Option<Instant>,
 }
 
 /// The reason for which a call's `start` function is called. `T` is the state that an attempt returns with its result.
@@ -107,30 +73,9 @@ impl<'a, T, U, E: SessionFailure, F: Future<Output = (T, Result<U, E>)>> HedgeSt
 }
 
 impl<'a> Attempts<'a> {
-    /// Starts a call, and deposits a fraction of a retry token in the service's retry budget.
-    pub(crate) fn new(
-        destinations: Destinations<'a>,
-        call: BalancerContext<'a>,
-        body: Option<&'a Replay>,
-        rules: AttemptPolicy<'a>,
-    ) -> Self {
+    pub(crate) fn new(destinations: Destinations<'a>, call: CallProperties<'a>) -> Self {
         let began = Instant::now();
-        let mut engine = Engine::new(rules);
-        let is_sticky =
-            call.affinity.is_some() || call.preferred.is_some() || destinations.service.options.has_session_affinity;
-        engine.stays_if_busy = is_sticky || call.is_mirror;
-        destinations.traffic.lock_budget().deposit(rules.budget, began);
-        Self {
-            destinations: OpenDestinations::new(destinations),
-            call,
-            body,
-            engine,
-            command: None,
-            tried: TriedDestinations::default(),
-            ranking: Ranking::default(),
-            began,
-            retry_permit: None,
-        }
+        Self { destinations, call: CallState::new(call, began.into_std()), began: Some(began) }
     }
 
     /// Runs attempts created by `start` until one completes, and returns its result. The caller must record that
@@ -140,27 +85,20 @@ impl<'a> Attempts<'a> {
         hedged: &mut HedgeState<'s, F>,
         mut start: impl FnMut(AttemptStart<T>, &'s StallSignal) -> F,
     ) -> Option<F::Output> {
-        let mut next = match self.command {
-            None if self.destinations.gate.is_none() => self.destinations.pick_first(&self.call, self.began),
-            None => None,
-            Some(command) => Box::pin(self.pick_for_retry(command)).await,
+        let now = self.began.take().unwrap_or_else(Instant::now);
+        let mut next = match self.choose(now) {
+            NextStep::Attempt(choice) => Some(choice),
+            NextStep::Wait(until) => Box::pin(self.choose_from(until.into())).await,
+            NextStep::Fail => None,
         };
-        if next.is_none() && self.command.is_none() {
-            next = Box::pin(self.pick_after_reports()).await;
-        }
-        while let Some(mut pick) = next.take() {
-            self.rank_attempt(&mut pick);
-            if !self.call.is_dry_run {
-                pick.include_in_comparison(|| CallKind::from_call(self.destinations.all.port, self.call.request));
-                pick.hang_watch = self.destinations.hang_watch(&self.call, self.engine.rules.safety);
-                self.destinations.report_call(pick.key());
-            }
-
+        while let Some(choice) = next.take() {
+            let pick = self.destinations.pick(choice);
             let destination = pick.key().clone();
             let stall_signal = hedged.next_stall_signal();
             let future = Box::pin(start(AttemptStart::New(pick), stall_signal));
             let mut attempt = RunningAttempt { future, stall_signal, resends: 0 };
             let mut known_stall = None;
+            let mut is_hedged = false;
 
             while next.is_none() {
                 // Poll the attempt first, so that a request that was just sent is not cancelled as unsent.
@@ -169,8 +107,8 @@ impl<'a> Attempts<'a> {
                     watched = stall_signal.watch_attempt(attempt.future.as_mut(), known_stall) => match watched {
                         WatchOutcome::Ended(ended) => {
                             let Some(ended) = self.end_or_resend(&mut attempt, ended, &mut start) else { continue };
-                            if ended.1.is_ok() {
-                                self.destinations.record_answer(&destination);
+                            if ended.1.is_ok() && self.call.has_gate() {
+                                self.record_answer(&destination);
                             }
                             return Some(ended);
                         }
@@ -183,13 +121,16 @@ impl<'a> Attempts<'a> {
                             None => hedged.earlier = Some(earlier),
                         }
                     }
-                    Some(alternative) = async {
-                        Some(Box::pin(self.pick_while_stalled(&destination, known_stall?)).await)
-                    } => next = Some(alternative),
+                    Some((alternative, action)) = async {
+                        Some(Box::pin(self.choose_while_stalled(&destination, known_stall?)).await)
+                    } => {
+                        next = Some(alternative);
+                        is_hedged = action == StallAction::Hedge;
+                    }
                 }
             }
 
-            if self.command == Some(AttemptCommand::Hedge) {
+            if is_hedged {
                 hedged.earlier = Some(attempt);
             }
         }
@@ -214,8 +155,9 @@ impl<'a> Attempts<'a> {
         if !ended.1.as_ref().is_err_and(E::is_session_over) {
             return Some(ended);
         }
-        // This command concerns one attempt, so it does not replace the call's last one.
-        if self.ask_engine(AttemptEvent::SessionOver { resends: attempt.resends }) != AttemptCommand::Resend {
+        let resends = attempt.resends;
+        if !self.destinations.decide(|balancer, around, now| balancer.may_resend(&mut self.call, resends, around, now))
+        {
             return Some(ended);
         }
 
@@ -224,198 +166,69 @@ impl<'a> Attempts<'a> {
         None
     }
 
-    /// Picks the first destination once the reports on which the call would skip clusters are current.
-    async fn pick_after_reports(&mut self) -> Option<Pick> {
-        if self.destinations.gate.is_none() {
-            self.destinations.enter_gate_if_reports_are_old();
-        }
-        if !self.destinations.wait_for_reports(self.engine.rules.deadline).await {
-            self.engine.failure = Some(Box::new(AttemptFailure::no_current_report()));
-            return None;
-        }
-
-        self.began = Instant::now();
-        self.engine.holds_until = self.destinations.standby_wait_max().map(|wait| self.began + wait);
-        self.destinations.pick_first(&self.call, self.began)
+    fn choose(&mut self, now: Instant) -> NextStep {
+        self.destinations.decide_at(now, |balancer, around, now| balancer.choose(&mut self.call, around, now))
     }
 
-    fn step(&mut self, event: AttemptEvent) -> AttemptCommand {
-        let command = self.ask_engine(event);
-        self.command = Some(command);
-        command
-    }
-
-    fn ask_engine(&mut self, event: AttemptEvent) -> AttemptCommand {
-        let now = Instant::now();
-        let random = self.destinations.all.balancer.random();
-        let payload = match self.body {
-            None | Some(Replay::Whole(..)) => Payload::Whole,
-            Some(body) => body.buffered_len().map_or(Payload::NotReplayable, Payload::Streamed),
-        };
-        let try_charge = &mut |cost| try_charge(&self.destinations.all, &mut self.retry_permit, cost, now);
-        self.engine.step(event, EngineInputs { now, random, payload, try_charge })
-    }
-
-    /// Executes the engine's commands after a failure, and returns the next destination.
-    async fn pick_for_retry(&mut self, mut command: AttemptCommand) -> Option<Pick> {
+    /// Chooses at `until`, and again for as long as the call has to wait.
+    async fn choose_from(&mut self, mut until: Instant) -> Option<Choice> {
         loop {
-            if let AttemptCommand::Hold(until) = command {
-                sleep_until(until).await;
-                return self.pick_after_hold();
+            sleep_until(until).await;
+            match self.choose(Instant::now()) {
+                NextStep::Attempt(choice) => return Some(choice),
+                NextStep::Wait(later) => until = later.into(),
+                NextStep::Fail => return None,
             }
-
-            let (AttemptCommand::Send(backoff) | AttemptCommand::Revisit(backoff)) = command else { return None };
-            if let Some(until) = backoff {
-                sleep_until(until).await;
-            }
-
-            self.began = Instant::now();
-            if matches!(command, AttemptCommand::Revisit(_)) {
-                return self.destinations.pick_untried(&self.tried.for_revisit()?);
-            }
-            if let Some(pick) = self.destinations.pick_again(&self.call, &self.tried) {
-                return Some(pick);
-            }
-
-            let has_prompt_failure = self.tried.for_revisit().is_some();
-            command = self.step(AttemptEvent::AllTried { has_prompt_failure });
         }
     }
 
-    /// Begins the next round of attempts. It is the last one if no further standby can open.
-    fn pick_after_hold(&mut self) -> Option<Pick> {
-        self.began = Instant::now();
-        if self.destinations.standby_wait_max().is_none() {
-            self.engine.holds_until = None;
-        }
-        if let Some(pick) = self.destinations.pick_again(&self.call, &self.tried) {
-            return Some(pick);
-        }
-
-        self.tried = TriedDestinations::default();
-        self.destinations.pick_again(&self.call, &self.tried)
-    }
-
-    /// Executes the engine's commands while the attempt at `stalled` is stalled. Returns the destination to switch or
-    /// hedge to, and never resolves if there is none.
-    async fn pick_while_stalled(&mut self, stalled: &UpstreamKey, attempt: AttemptStall) -> Pick {
+    /// Returns the destination to switch or hedge to while the attempt at `key` is stalled. Never resolves if there is
+    /// none.
+    async fn choose_while_stalled(&mut self, key: &UpstreamKey, attempt: AttemptStall) -> (Choice, StallAction) {
         let AttemptStall { stall, is_sent } = attempt;
-        // A dial inherits the stall of its path, which another service may have had for long.
-        self.destinations.record_stall(stalled, stall.since.max(self.began));
+        let stalled = StalledAttempt { key, since: stall.since.into(), severe_at: stall.severe_at.into(), is_sent };
+        self.destinations.decide(|balancer, _, now| balancer.begin_stall(&self.call, stalled, now));
 
-        let mut alternative = None;
-        let chosen = loop {
-            let has_alternative = alternative.is_some();
-            let command = self.step(AttemptEvent::Stalled { severe_at: stall.severe_at, is_sent, has_alternative });
-            match (command, alternative.take()) {
-                (AttemptCommand::FindAlternative, _) => tokio::select! {
+        let mut winner = None;
+        loop {
+            let action = self.destinations.decide(|balancer, around, now| {
+                balancer.decide_stall(&mut self.call, stalled, winner.as_mut(), around, now)
+            });
+            match (action, winner.take()) {
+                (StallAction::Race, _) => tokio::select! {
                     biased;
-                    () = self.destinations.wait_for_change(stalled) => {}
-                    found = self.destinations.find_responsive(&self.tried, stalled, stall.since) => {
-                        alternative = Some(found);
-                    }
+                    () = self.wait_for_change(key) => {}
+                    found = self.find_responsive(stalled) => winner = Some(found),
                 },
-                (AttemptCommand::Switch | AttemptCommand::Hedge, Some(found)) => break found,
-                (AttemptCommand::Wait(Some(until)), _) => sleep_until(until).await,
+                (StallAction::Switch | StallAction::Hedge, Some(found)) => return (found, action),
+                (StallAction::Wait(Some(until)), _) => sleep_until(until.into()).await,
                 _ => pending().await,
             }
-        };
-
-        if let Some(left) = self.destinations.pick_by_key(stalled)
-            && chosen.key() != stalled
-        {
-            self.record_left_stalled(&left, attempt);
-        }
-        self.began = Instant::now();
-        chosen
-    }
-
-    /// Records that the call has turned from a stalled destination to another one.
-    fn record_left_stalled(&mut self, left: &Pick, AttemptStall { stall, is_sent }: AttemptStall) {
-        if stall.is_severe() {
-            let is_path_alive = self.destinations.all.sessions.has_answered_since(left.key(), stall.since);
-            let ending = if is_path_alive { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed };
-            self.record_ending(left, ending);
-        }
-        if is_sent && self.body.is_some() {
-            self.tried.record_failed(left, false);
         }
     }
 
-    /// Records an attempt's outcome for outlier detection. A destination's repeated failure within one request is
-    /// ignored, unless the attempt tests its recovery from an ejection.
-    pub(crate) fn record_ending(&self, pick: &Pick, ending: AttemptOutcome) {
-        // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
-        if self.call.is_dry_run {
-            return;
-        }
-        if let HealthOutcome::Failed(failure) = ending.health_outcome()
-            && self.engine.revisits > 0
-            && !pick.is_on_trial(failure)
-        {
-            return;
-        }
-        pick.record_ending(ending, Instant::now());
+    fn record_answer(&self, key: &UpstreamKey) {
+        self.destinations.decide(|balancer, _, now| balancer.record_answer(&self.call, key, now));
     }
 
     /// Records an attempt that got no response.
-    pub(crate) fn record_failure(&mut self, pick: &Pick, failure: AttemptFailure) {
-        let AttemptFailure { delivery, ending, ref reason, .. } = failure;
-        tracing::debug!(service = %self.destinations.all.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
-        self.record_ending(pick, ending);
-        self.destinations.record_failure(pick, &failure);
-
-        if ending == AttemptOutcome::ConnectFailed {
-            self.tried.unresponsive.push(pick.key().path());
-        }
-        let round_trip = self.destinations.all.sessions.round_trip(pick.key()).unwrap_or_default();
-        // A route with its own retry policy accepts the time that retries take.
-        let is_prompt = self.engine.rules.retry.is_some()
-            || Instant::now() - self.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
-        self.tried.record_failed(pick, is_prompt && !matches!(delivery, Delivery::NoCapacity | Delivery::Busy));
-        if delivery == Delivery::Busy {
-            self.ranking.record_refusal(pick);
-        }
-
-        self.step(AttemptEvent::Failed(Box::new(failure)));
+    pub(crate) fn record_failure(&mut self, pick: &mut Pick, failure: AttemptFailure) {
+        let AttemptFailure { delivery, ref reason, .. } = failure;
+        let service = &self.destinations.service.name;
+        tracing::debug!(%service, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
+        self.destinations
+            .decide(|balancer, around, now| balancer.record_failure(&mut self.call, pick, failure, around, now));
     }
 
-    /// Records a response that the route's retry policy marks as retriable. Returns whether another attempt may follow.
-    pub(crate) fn record_retriable_response(&mut self, pick: &Pick) -> bool {
-        self.tried.record_failed(pick, true);
-        self.step(AttemptEvent::RetriableResponse) != AttemptCommand::Fail
+    /// Returns whether another attempt may follow a response that the route's retry policy marks as retriable.
+    pub(crate) fn may_retry_response(&mut self, pick: &Pick) -> bool {
+        self.destinations.decide(|balancer, around, now| balancer.may_retry_response(&mut self.call, pick, around, now))
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.
     pub(crate) fn failure(&self) -> Option<&AttemptFailure> {
-        self.engine.failure.as_deref()
+        self.call.failure()
     }
-}
-
-/// Takes a retry from the budget, and a retry permit unless the call holds one in `held`. Returns whether it got both.
-/// If not, the call loses its permit.
-fn try_charge(
-    destinations: &Destinations<'_>,
-    held: &mut Option<BreakerPermit>,
-    cost: RetryCost,
-    now: Instant,
-) -> bool {
-    let Destinations { traffic, service, port, .. } = *destinations;
-    let policy = service.traffic_policy(port);
-
-    let permit = held.take().or_else(|| traffic.permits().try_acquire(ResourceKind::Retries, &policy.limits).ok());
-    if permit.is_none() {
-        return false;
-    }
-
-    let is_within_budget = match cost {
-        RetryCost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
-        RetryCost::SpareRetry => traffic.lock_budget().try_withdraw_spare(&policy.retries, now),
-    };
-    if is_within_budget {
-        *held = permit;
-    }
-    is_within_budget
 }
 
 #[cfg(test)]

@@ -1,14 +1,9 @@
-//! Limits on a service's concurrent traffic from this process (circuit breaking) and on its retries (retry budget).
+//! Limits on a service's concurrent traffic from this process (circuit breaking). The balancer limits its retries.
 //!
 //! Excess requests are refused at once, with the reason. That does not count against the upstreams.
 //!
 //! A WebSocket or a stream of events may idle for days, like a TCP connection. Once its response has begun, it counts
 //! as one, so that subscribers leave room for ordinary requests.
-//!
-//! The retry budget is a token bucket per service. Each request adds a fraction of a retry, by default a fifth, and a
-//! few are added per second, which bounds the additional load on a failing service. An undelivered request goes to
-//! another upstream for free. Repeating it at an upstream that refused it costs a retry, and must leave half of the
-//! bucket for delivered requests.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,10 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::Response;
 use http::header::CONTENT_TYPE;
-use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget};
+use isthmus_model::rules::traffic::CircuitBreaker;
 use isthmus_settings::limits::ClientLimits;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::time::Instant;
 
 use crate::http::upgrade::is_accepted;
 use crate::metrics::FailureReason;
@@ -50,8 +44,6 @@ pub enum ResourceKind {
     Connections,
     /// Requests and connections that wait for a session.
     Pending,
-    /// Concurrent retries.
-    Retries,
 }
 
 /// A limit is reached.
@@ -68,7 +60,6 @@ impl fmt::Display for ResourceKind {
             Self::Requests => "requests",
             Self::Connections => "connections",
             Self::Pending => "requests and connections that wait for a session",
-            Self::Retries => "retries",
         })
     }
 }
@@ -82,7 +73,6 @@ pub struct Permits {
     /// The connections of clients without a sidecar.
     strangers: ConnectionLimit,
     pending: Arc<AtomicUsize>,
-    retries: Arc<AtomicUsize>,
 }
 
 impl Default for Permits {
@@ -90,13 +80,7 @@ impl Default for Permits {
         let limits =
             listener::ListenerLimits::for_service(CircuitBreaker::default().connections, ClientLimits::DEFAULT);
         let strangers = ConnectionLimit::new(limits, Gauge::default());
-        Self {
-            requests: Arc::default(),
-            connections: Arc::default(),
-            strangers,
-            pending: Arc::default(),
-            retries: Arc::default(),
-        }
+        Self { requests: Arc::default(), connections: Arc::default(), strangers, pending: Arc::default() }
     }
 }
 
@@ -117,7 +101,7 @@ impl Permits {
     /// Whether any permit is held.
     #[must_use]
     pub fn are_taken(&self) -> bool {
-        let counts = [&self.requests, &self.connections, &self.pending, &self.retries];
+        let counts = [&self.requests, &self.connections, &self.pending];
         counts.iter().any(|count| count.load(Ordering::Acquire) > 0)
     }
 
@@ -130,7 +114,6 @@ impl Permits {
             ResourceKind::Requests => (&self.requests, limits.requests),
             ResourceKind::Connections => (&self.connections, limits.connections),
             ResourceKind::Pending => (&self.pending, limits.pending),
-            ResourceKind::Retries => (&self.retries, limits.retries),
         };
 
         let one_more = |count: usize| (count < limit).then_some(count + 1);
@@ -165,60 +148,8 @@ fn is_stream<B>(response: &Response<B>) -> bool {
     })
 }
 
-/// The retry budget of one service. Its policy is passed with each call, as it may change.
-#[derive(Debug)]
-pub struct RetryTokens {
-    saved_milli: u64,
-    refilled_at: Instant,
-}
-
-impl RetryTokens {
-    /// A full budget.
-    #[must_use]
-    pub fn new(policy: &RetryBudget, now: Instant) -> Self {
-        Self { saved_milli: policy.saved_max * 1_000, refilled_at: now }
-    }
-
-    /// Adds the fraction of a retry that each request earns to the budget.
-    pub fn deposit(&mut self, policy: &RetryBudget, now: Instant) {
-        self.refill(policy, now);
-        self.saved_milli = (self.saved_milli + policy.per_request_permille).min(policy.saved_max * 1_000);
-    }
-
-    /// Takes one retry from the budget. Returns false if none is left.
-    pub fn try_withdraw(&mut self, policy: &RetryBudget, now: Instant) -> bool {
-        self.try_withdraw_above(0, policy, now)
-    }
-
-    /// Takes one retry, if at least half of the maximum remains afterwards.
-    pub fn try_withdraw_spare(&mut self, policy: &RetryBudget, now: Instant) -> bool {
-        self.try_withdraw_above(policy.saved_max * 1_000 / 2, policy, now)
-    }
-
-    fn try_withdraw_above(&mut self, reserve_milli: u64, policy: &RetryBudget, now: Instant) -> bool {
-        self.refill(policy, now);
-        let enough = self.saved_milli >= reserve_milli + 1_000;
-        if enough {
-            self.saved_milli -= 1_000;
-        }
-        enough
-    }
-
-    fn refill(&mut self, policy: &RetryBudget, now: Instant) {
-        let millis = u64::try_from(now.saturating_duration_since(self.refilled_at).as_millis()).unwrap_or(u64::MAX);
-        // Each millisecond adds `per_second` thousandths. An interval below a millisecond is left to the next call.
-        if millis > 0 {
-            self.saved_milli = millis.saturating_mul(policy.per_second).saturating_add(self.saved_milli);
-            self.refilled_at = now;
-        }
-        self.saved_milli = self.saved_milli.min(policy.saved_max * 1_000);
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -296,30 +227,5 @@ mod tests {
             (0..3).filter_map(|_| permits.try_acquire(ResourceKind::Requests, &two).ok()).collect();
         assert_eq!(held.len(), 2);
         assert!(permits.try_acquire(ResourceKind::Requests, &usual).is_ok(), "and so does what is wider");
-    }
-
-    #[test]
-    fn retry_budget_refills_per_request_and_per_second() {
-        let start = Instant::now();
-        let policy = RetryBudget::default();
-        let mut budget = RetryTokens::new(&policy, start);
-        let spent =
-            |budget: &mut RetryTokens, now| (0..10_000).filter(|_| budget.try_withdraw(&policy, now)).count() as u64;
-        assert_eq!(spent(&mut budget, start), policy.saved_max);
-        (0..10).for_each(|_| budget.deposit(&policy, start));
-        assert_eq!(spent(&mut budget, start), 2, "ten requests earn two");
-        let later = start + Duration::from_secs(1);
-        assert_eq!(spent(&mut budget, later), policy.per_second);
-        let much_later = later + Duration::from_secs(86_400);
-        assert_eq!(spent(&mut budget, much_later), policy.saved_max);
-    }
-
-    #[test]
-    fn saved_retries_are_bounded_by_the_current_policy() {
-        let start = Instant::now();
-        let mut budget = RetryTokens::new(&RetryBudget::default(), start);
-        let none = RetryBudget { saved_max: 0, ..RetryBudget::default() };
-        assert!(!budget.try_withdraw(&none, start));
-        assert!(!budget.try_withdraw(&RetryBudget::default(), start), "what was saved before is gone");
     }
 }

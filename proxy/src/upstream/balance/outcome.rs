@@ -1,158 +1,69 @@
-//! The ways in which a call can end, and the meaning of each for the health of its destination.
+//! Turns responses and the errors of dials and sessions into the outcomes that the balancer knows.
 
 use http::{Response, StatusCode};
-use isthmus_decision::comparison::CallOutcome;
+use isthmus_decision::call_kind::CallKind;
+use isthmus_decision::failure::{AttemptFailure, Delivery, FailedStep};
+use isthmus_decision::outcome::AttemptOutcome;
 use tokio::time::Instant;
 
-use super::hangs::CallKind;
-use super::outliers::FailureKind;
+use crate::net::ports::PortsExhausted;
 use crate::observe::flow::grpc_status;
-use crate::upstream::session::SessionLiveness;
+use crate::upstream::dial::DialError;
+use crate::upstream::session::{SessionLiveness, SessionSendError};
 
-/// The outcome of one attempt, in any protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AttemptOutcome {
-    /// An HTTP response that completed, or that the client stopped reading.
-    Status(StatusCode),
-    /// A gRPC status, in headers or trailers.
-    Grpc(u8),
-    /// The destination's data plane refused the call, as any other destination would.
-    Refused,
-    /// The address does not accept a connection.
-    ConnectFailed,
-    /// No session opens, or the application does not accept a connection.
-    Unreachable,
-    /// The connection broke before or during the response.
-    ConnectionBroken,
-    /// The server closed a TCP connection gracefully, without sending a byte.
-    Closed,
-    /// No response began within the route's timeout.
-    TimedOut,
-    /// The client gave up before any response.
-    Abandoned(CallKind),
-    /// The call was cancelled or timed out, and the request or response may have been lost in transit.
-    Unconfirmed,
-    /// The client's own request broke off, or was still being sent at the timeout.
-    ClientFailed,
-    /// A limit of a data plane was reached.
-    NoCapacity,
-    /// The instance is overloaded, and its data plane has refused the call.
-    Busy,
+/// Returns the outcome according to a response's status and headers.
+pub(crate) fn head_outcome<B>(response: &Response<B>) -> AttemptOutcome {
+    if response.status() == StatusCode::OK
+        && let Some(code) = grpc_status(response.headers())
+    {
+        return AttemptOutcome::Grpc(code);
+    }
+    AttemptOutcome::Status(response.status())
 }
 
-/// The effect of an [`AttemptOutcome`] on the destination's health.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HealthOutcome {
-    Healthy,
-    /// The destination is alive but rejected the call. The client may be the cause, so this causes no ejection.
-    Declined,
-    /// The destination is alive, but should get fewer calls. An ejection would overload the others.
-    Overloaded,
-    Failed(FailureKind),
-    /// Either the destination hangs, or the call waits by design, like a long poll ([`hangs`](super::hangs)).
-    Unanswered(CallKind),
-    Unknown,
-}
-
-impl AttemptOutcome {
-    /// Returns the outcome according to a response's status and headers.
-    pub(crate) fn from_response_head<B>(response: &Response<B>) -> Self {
-        if response.status() == StatusCode::OK
-            && let Some(code) = grpc_status(response.headers())
-        {
-            return Self::Grpc(code);
-        }
-        Self::Status(response.status())
-    }
-
-    /// Returns the outcome of a call that was cancelled before any response. A call through a `session` is blamed on
-    /// the instance only if its delivery is confirmed. Unresponsive sessions are detected by pings
-    /// ([`stall`](crate::upstream::stall)).
-    pub(crate) fn for_abandoned_call(kind: CallKind, sent: Instant, session: Option<&SessionLiveness>) -> Self {
-        if session.is_none_or(|liveness| liveness.confirms_delivery(sent)) {
-            Self::Abandoned(kind)
-        } else {
-            Self::Unconfirmed
-        }
-    }
-
-    /// Returns the sample for the comparison of clusters. `took` is the time to the response and `waited` the time
-    /// waited without one, in seconds. An unreachable destination yields `None`, because it is ejected and its calls
-    /// are retried.
-    pub(super) fn comparison_outcome(self, took: Option<f64>, waited: f64) -> Option<CallOutcome> {
-        match self.health_outcome() {
-            HealthOutcome::Healthy => Some(CallOutcome::Answered(took)),
-            HealthOutcome::Declined if self == Self::Closed => Some(CallOutcome::Closed),
-            HealthOutcome::Declined => Some(CallOutcome::Refused),
-            HealthOutcome::Overloaded => Some(CallOutcome::Failed),
-            HealthOutcome::Failed(failure) => (!failure.is_certain()).then_some(CallOutcome::Failed),
-            HealthOutcome::Unanswered(_) => Some(CallOutcome::Abandoned(waited)),
-            HealthOutcome::Unknown => None,
-        }
-    }
-
-    /// Returns the effect of this outcome on the destination's health.
-    pub(crate) fn health_outcome(self) -> HealthOutcome {
-        match self {
-            Self::Status(status) => match status.as_u16() {
-                502..=504 => HealthOutcome::Failed(FailureKind::GatewayError),
-                500 | 505..=599 => HealthOutcome::Failed(FailureKind::ServerError),
-                400..=499 | 501 => HealthOutcome::Declined,
-                _ => HealthOutcome::Healthy,
-            },
-            // Classify gRPC codes by their HTTP equivalents in `google/rpc/code.proto`: DEADLINE_EXCEEDED is 504, and
-            // UNAVAILABLE is 503.
-            Self::Grpc(4 | 14) => HealthOutcome::Failed(FailureKind::GatewayError),
-            // UNKNOWN, INTERNAL and DATA_LOSS are 500.
-            Self::Grpc(2 | 13 | 15) => HealthOutcome::Failed(FailureKind::ServerError),
-            Self::Grpc(0) => HealthOutcome::Healthy,
-            Self::Grpc(_) | Self::Refused | Self::Closed => HealthOutcome::Declined,
-            Self::ConnectFailed => HealthOutcome::Failed(FailureKind::Address),
-            Self::Unreachable => HealthOutcome::Failed(FailureKind::Connect),
-            Self::ConnectionBroken | Self::TimedOut => HealthOutcome::Failed(FailureKind::Reset),
-            Self::Busy => HealthOutcome::Overloaded,
-            Self::Abandoned(kind) => HealthOutcome::Unanswered(kind),
-            Self::Unconfirmed | Self::ClientFailed | Self::NoCapacity => HealthOutcome::Unknown,
-        }
+/// Returns the outcome of a call that was cancelled before any response. A call through a `session` is blamed on
+/// the instance only if its delivery is confirmed. Unresponsive sessions are detected by pings
+/// ([`stall`](crate::upstream::stall)).
+pub(crate) fn abandoned_outcome(kind: CallKind, sent: Instant, session: Option<&SessionLiveness>) -> AttemptOutcome {
+    if session.is_none_or(|liveness| liveness.confirms_delivery(sent)) {
+        AttemptOutcome::Abandoned(kind)
+    } else {
+        AttemptOutcome::Unconfirmed
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use FailureKind::{Address, Connect, GatewayError, Reset, ServerError};
-    use HealthOutcome::{Declined, Failed, Healthy, Overloaded, Unanswered, Unknown};
+/// Returns the failure of an attempt for which this proxy has no port left.
+pub(crate) fn no_local_port(exhausted: PortsExhausted) -> AttemptFailure {
+    AttemptFailure { delivery: Delivery::NoLocalPort, ..AttemptFailure::no_capacity(exhausted) }
+}
 
-    use super::*;
-
-    fn status(code: u16) -> AttemptOutcome {
-        AttemptOutcome::Status(StatusCode::from_u16(code).expect("a status"))
+impl From<DialError> for AttemptFailure {
+    fn from(error: DialError) -> Self {
+        let (delivery, ending, step) = match error {
+            DialError::PoolFull | DialError::Abandoned => return Self::no_capacity(error),
+            DialError::Connect(_, ref cause) if let Some(exhausted) = PortsExhausted::find_in(cause) => {
+                return no_local_port(exhausted);
+            }
+            DialError::Tls(..) | DialError::Identity(..) | DialError::Suspended(_) => {
+                (Delivery::NotDelivered, AttemptOutcome::Unreachable, FailedStep::Identity)
+            }
+            DialError::Closed(_) => (Delivery::NotDelivered, AttemptOutcome::Unreachable, FailedStep::Connection),
+            DialError::Connect(..) | DialError::Restarting(_) => {
+                (Delivery::NotDelivered, AttemptOutcome::ConnectFailed, FailedStep::Connection)
+            }
+            DialError::TimedOut(..) => (Delivery::TimedOut, AttemptOutcome::ConnectFailed, FailedStep::Connection),
+            DialError::InstanceTimedOut(_) => (Delivery::TimedOut, AttemptOutcome::Unreachable, FailedStep::Connection),
+        };
+        Self { delivery, ending, ..Self::not_delivered(step, error) }
     }
+}
 
-    #[test]
-    fn attempt_outcomes_map_to_expected_health_verdicts() {
-        let kind = CallKind::from_call(80, None);
-        for (endings, verdict) in [
-            (&[101, 200, 304].map(status)[..], Healthy),
-            (&[404, 429, 501].map(status), Declined),
-            (&[AttemptOutcome::Refused, AttemptOutcome::Closed], Declined),
-            (&[500, 507].map(status), Failed(ServerError)),
-            (&[502, 503, 504].map(status), Failed(GatewayError)),
-            (&[AttemptOutcome::ConnectFailed], Failed(Address)),
-            (&[AttemptOutcome::Unreachable], Failed(Connect)),
-            (&[AttemptOutcome::ConnectionBroken, AttemptOutcome::TimedOut], Failed(Reset)),
-            (&[AttemptOutcome::Busy], Overloaded),
-            (&[AttemptOutcome::Abandoned(kind)], Unanswered(kind)),
-            (&[AttemptOutcome::Unconfirmed, AttemptOutcome::ClientFailed, AttemptOutcome::NoCapacity], Unknown),
-        ] {
-            endings.iter().for_each(|ending| assert_eq!(ending.health_outcome(), verdict, "{ending:?}"));
-        }
-    }
-
-    #[test]
-    fn grpc_status_gets_same_verdict_as_equivalent_http_status() {
-        let counterparts = [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
-        for (grpc, http) in (0..).zip(counterparts) {
-            assert_eq!(AttemptOutcome::Grpc(grpc).health_outcome(), status(http).health_outcome(), "{grpc}");
+impl From<SessionSendError> for AttemptFailure {
+    fn from(error: SessionSendError) -> Self {
+        match error {
+            SessionSendError::Broken(_) => Self::no_response(Delivery::Unknown, error),
+            SessionSendError::NotSent(_) => Self::not_delivered(FailedStep::Connection, error),
+            SessionSendError::Refused => Self::not_delivered(FailedStep::Identity, error),
         }
     }
 }

@@ -107,7 +107,7 @@ mod tests {
     use isthmus_model::view::{Coverage, Site};
 
     use super::*;
-    use crate::upstream::balance::tests::remote;
+    use isthmus_model::fixture::remote;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -7,6 +7,7 @@ use super::{
     TRIAL_SHARE_MIN, Z_SCORE_LIKELY, Z_SCORE_PROVEN,
 };
 use crate::comparison::tally::{TOLERATED_COST, Tally, TallyWindow};
+use crate::switches::Heuristic;
 
 /// The interval between adjustments of the share.
 const STEP_SECS: f64 = 0.25;
@@ -57,7 +58,8 @@ pub(super) struct Relapse {
 impl Relapse {
     /// Whether the queue that built up before the share was lowered can explain the cluster's `latest` results.
     fn is_draining_queue(self, latest: &Tally, now: f64) -> bool {
-        now < self.at + QUEUE_DRAIN_SECS && latest.failed == 0.0 && latest.mean_cost() < QUEUE_COST_MAX
+        let is_explained = latest.failed == 0.0 && latest.mean_cost() < QUEUE_COST_MAX;
+        now < self.at + QUEUE_DRAIN_SECS && is_explained && Heuristic::RelapseDrain.is_on()
     }
 }
 
@@ -95,7 +97,7 @@ impl StepEvidence {
 
         // Give good results less weight at low call rates: such callers pool their results, so one lucky streak would
         // make them all fail back.
-        let is_low_rate = self.elapsed_secs > 3.0 * STEP_SECS;
+        let is_low_rate = self.elapsed_secs > 3.0 * STEP_SECS && Heuristic::LowRateDiscount.is_on();
         let counted_secs =
             if is_low_rate && latest_cost < threshold_cost { STEP_SECS / 3.0 } else { self.elapsed_secs };
         let counted_calls = self.suspect_latest.calls.min(EVIDENCE_RATE_MAX * counted_secs);
@@ -106,9 +108,10 @@ impl StepEvidence {
     /// Returns the lowest kept share. It is higher if the failover target's results are noisy, because detecting a
     /// recovery then needs more samples.
     fn kept_share_min(&self) -> f64 {
+        let noise = if Heuristic::NoiseAllowance.is_on() { self.target_recent.cost_variance() } else { 0.0 };
         KEPT_SHARE_IF_SLOW
             + (KEPT_SHARE_IF_FAILING - KEPT_SHARE_IF_SLOW) * self.suspect_recent.failure_rate()
-            + self.target_recent.cost_variance() / 4.0
+            + noise / 4.0
     }
 }
 
@@ -144,13 +147,16 @@ impl Shift {
         // a lower bound, so that failback stays gradual when the suspect recovers.
         let threshold_floor = self.results.suspect_in_trial.mean_cost() / 4.0;
         let threshold_cost = (BETTER_COST_RATIO * suspect.mean_cost()).max(threshold_floor);
-        let has_lost_advantage = since_cut.calls >= RECHECK_CALLS_MIN && since_cut.mean_cost() > threshold_cost;
+        let has_lost_advantage = since_cut.calls >= RECHECK_CALLS_MIN
+            && since_cut.mean_cost() > threshold_cost
+            && Heuristic::AdvantageRecheck.is_on();
 
         let was_trial_clean = in_trial.cost < CLEAN_TRIAL_COST_MAX && in_trial.calls >= CLEAN_TRIAL_CALLS_MIN;
-        let z_score_min = if was_trial_clean { Z_SCORE_AFTER_CLEAN_TRIAL } else { Z_SCORE_PROVEN };
+        let z_score_min =
+            if was_trial_clean && Heuristic::CleanTrial.is_on() { Z_SCORE_AFTER_CLEAN_TRIAL } else { Z_SCORE_PROVEN };
+        let has_worsened = since_cut.z_score_above(&in_trial) >= z_score_min && Heuristic::FailureCut.is_on();
 
-        since_cut.bad_calls() >= BAD_CALLS_MIN
-            && (has_lost_advantage || since_cut.z_score_above(&in_trial) >= z_score_min)
+        since_cut.bad_calls() >= BAD_CALLS_MIN && (has_lost_advantage || has_worsened)
     }
 
     /// Halves the share, and lowers it further the later the target's responses are.
@@ -213,7 +219,7 @@ impl Shift {
     /// last overloaded the cluster: at full speed, all callers would overshoot together.
     fn failback_rate(&self, kept_share: f64, now: f64) -> f64 {
         let safe_share = self.results.relapse.map_or(FAST_FAILBACK_SHARE, |relapse| relapse.safe_share);
-        if kept_share < safe_share {
+        if kept_share < safe_share || !Heuristic::SlowReturn.is_on() {
             return FAILBACK_RATE_MAX;
         }
 
@@ -225,11 +231,12 @@ impl Shift {
     /// Returns the highest share after one step of growth: it doubles at most once a second, and more slowly after a
     /// cut.
     fn grown_share_max(&self, now: f64) -> f64 {
-        if now < self.results.growth_held_until && self.may_target_be_shedding() {
+        if now < self.results.growth_held_until && self.may_target_be_shedding() && Heuristic::GrowthHold.is_on() {
             return self.share;
         }
 
-        let doublings_per_sec = ((now - self.cut_at) / GROWTH_RECOVERY_SECS).min(1.0);
+        let recovery = (now - self.cut_at) / GROWTH_RECOVERY_SECS;
+        let doublings_per_sec = if Heuristic::SlowRegrowth.is_on() { recovery.min(1.0) } else { 1.0 };
         let doublings = STEP_SECS * doublings_per_sec;
         self.share * doublings.exp2()
     }

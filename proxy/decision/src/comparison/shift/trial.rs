@@ -5,6 +5,7 @@ use super::{
     TRIAL_SHARE, TRIAL_SHARE_MIN, Z_SCORE_LIKELY, Z_SCORE_PROVEN,
 };
 use crate::comparison::tally::{TOLERATED_COST, Tally};
+use crate::switches::Heuristic;
 
 /// The number of calls after which an inconclusive trial of a failover target ends.
 const TRIAL_CALLS_MAX: f64 = 200.0;
@@ -77,7 +78,8 @@ impl Shift {
     /// suspect's recent call results.
     pub(in crate::comparison) fn restart_trial_if_due(&mut self, suspect_now: &Tally, now: f64) -> bool {
         let suspect_before = self.results.suspect_recent.tally;
-        let has_worsened = suspect_now.z_score_above(&suspect_before) >= Z_SCORE_PROVEN
+        let has_worsened = Heuristic::EarlyRetrial.is_on()
+            && suspect_now.z_score_above(&suspect_before) >= Z_SCORE_PROVEN
             && suspect_before.mean_cost() < BETTER_COST_RATIO * suspect_now.mean_cost();
         let is_rest_over = now >= self.trial_or_rest_began + self.backoff_secs;
         let is_due = self.is_resting() && (has_worsened || is_rest_over);
@@ -122,7 +124,7 @@ impl Shift {
 
     /// Whether most calls move at once. If the suspect fails every call, failing over cannot make things worse.
     fn skips_ramp_up(&self, evidence: &TrialEvidence, now: f64) -> bool {
-        evidence.is_suspect_alone_failing() && self.has_room(now)
+        evidence.is_suspect_alone_failing() && self.has_room(now) && Heuristic::SkippedRampUp.is_on()
     }
 
     /// Returns the target's share while the trial has no verdict. The better the target looks, the more calls it gets.
@@ -133,6 +135,9 @@ impl Shift {
         }
         if evidence.is_exhausted() {
             return TRIAL_SHARE_MIN;
+        }
+        if !Heuristic::TrialShareByResults.is_on() {
+            return initial_share;
         }
 
         // A growing queue or a low call rate delays a statistically significant result. Meanwhile, raise the failover

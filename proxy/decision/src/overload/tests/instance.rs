@@ -177,8 +177,8 @@ impl Run<'_> {
 
         let time = self.now * self.scenario.time_scale;
         let admission = match self.limiters.get_mut(proxy) {
-            Some(limiter) => limiter.arrive(arrival, time),
-            None => Limiter::default().arrive(arrival, time),
+            Some(limiter) => limiter.admit(arrival, time),
+            None => Limiter::default().admit(arrival, time),
         };
         match admission {
             Admission::Admitted(ticket) => self.admit(attempt, ticket),

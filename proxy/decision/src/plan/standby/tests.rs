@@ -48,7 +48,7 @@ fn standby_opens_only_when_every_better_cluster_is_skipped() {
         ([UNSTEERED, priority(1), priority(2), share(0)], ALL_READY, "", "c1 own"),
     ] {
         let service = steered_service(steering, ready);
-        assert!(has_standby(&service, PORT));
+        assert!(service.balancing(PORT).has_standby);
         assert_eq!(reachable(&service, unreachable), expected, "{steering:?} {ready:?} without {unreachable}");
     }
 }
@@ -56,7 +56,7 @@ fn standby_opens_only_when_every_better_cluster_is_skipped() {
 #[test]
 fn equal_clusters_have_no_standby() {
     for steering in [[UNSTEERED; 4], [priority(2); 4], [share(90), share(10), UNSTEERED, UNSTEERED]] {
-        assert!(!has_standby(&steered_service(steering, ALL_READY), PORT), "{steering:?}");
+        assert!(!steered_service(steering, ALL_READY).balancing(PORT).has_standby, "{steering:?}");
     }
 }
 

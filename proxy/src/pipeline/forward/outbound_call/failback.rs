@@ -141,27 +141,32 @@ impl OutboundCall {
             return true;
         }
 
+        let is_open = |site: Option<&ClusterName>| {
+            traffic.decide(|state, now| state.is_cluster_open(&service, self.port, site, now))
+        };
+
         // No session shows that an application accepts connections again, and there may be no new call to find out.
-        let refusing = sites.iter().copied().find(|site| traffic.is_cluster_refusing(self.port, *site));
-        if let Some(site) = refusing.filter(|_| traffic.is_cluster_open(&service, self.port, cluster)) {
+        let refusing =
+            sites.iter().copied().find(|site| traffic.decide(|state, _| state.is_cluster_refusing(self.port, *site)));
+        if let Some(site) = refusing.filter(|_| is_open(cluster)) {
             let deadline = Instant::now() + PROBE_TIMEOUT;
             let status = Box::pin(self.dry_run(&service, site, deadline)).await;
             if status.is_success() {
-                traffic.end_outage(&service, self.port, site);
+                traffic.decide(|state, now| state.end_outage(self.port, site, now));
                 return false;
             }
             // A policy may deny the dry run, which says nothing about the application.
             if status.is_server_error() {
-                traffic.prolong_outages(&service, self.port);
+                traffic.decide(|state, now| state.prolong_outages(self.port, now));
             }
             sleep_until(deadline).await;
             return false;
         }
-        if traffic.is_cluster_open(&service, self.port, cluster) {
+        if is_open(cluster) {
             return false;
         }
 
-        sites.retain(|site| traffic.is_cluster_open(&service, self.port, *site));
+        sites.retain(|site| is_open(*site));
         // A site that is skipped for its failures is open too, for trial calls. The one that takes the calls is last.
         let paths = sites.iter().rev().flat_map(|site| paths_to_instances(&service, self.port, *site));
         let paths: Vec<Upstream> = paths.take(PROBED_PATHS_MAX).collect();

@@ -1,16 +1,23 @@
 use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use http::{Method, Uri};
+use isthmus_decision::balancer::PROMPT_FAILURE_TIME_MAX;
+use isthmus_decision::failure::Delivery;
+use isthmus_decision::outcome::AttemptOutcome;
+use isthmus_decision::retry::ATTEMPTS_MAX;
 use isthmus_identity::LiveIdentity;
+use isthmus_model::fixture::{PORT, service, view_of};
 use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
-use isthmus_model::view::{Coverage, Service, Site, View};
+use isthmus_model::view::Service;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::*;
 use crate::upstream::balance::Balancer;
-use crate::upstream::balance::tests::{PORT, balancer, service};
+use crate::upstream::balance::tests::balancer;
 use crate::upstream::session::SessionPool;
 
 const REFUSED: (Delivery, Duration) = (Delivery::NotDelivered, Duration::ZERO);
@@ -38,15 +45,6 @@ fn pick_of(start: AttemptStart<Pick>) -> Pick {
     pick
 }
 
-fn empty_view() -> Arc<View> {
-    let site = Site {
-        federation: "acme.mesh".parse().expect("valid"),
-        cluster: "us-east".parse().expect("valid"),
-        locality: "r1".parse().expect("valid"),
-    };
-    Arc::new(View::empty(site, Coverage::Complete))
-}
-
 /// Runs a GET whose attempts fail as `fails` says. Retries see `later` as the updated service. Returns the last octet
 /// of each address tried, and the time taken.
 async fn run_failing_get(
@@ -55,25 +53,26 @@ async fn run_failing_get(
     later: Option<Arc<Service>>,
     fails: impl Fn(u8) -> (Delivery, Duration),
 ) -> (Vec<u8>, Duration) {
-    let view = empty_view();
+    let view = Arc::new(view_of([]));
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let traffic = &balancer.port_balancer(service, PORT);
     let refresh = &|| later.clone();
-    let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
-    let rules =
-        AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-    let mut attempts = Attempts::new(destinations, BalancerContext::default(), None, rules);
+    let destinations =
+        Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT, body: None };
+    let uri = Uri::default();
+    let call = CallProperties::new(service.clone(), PORT, &view.site.cluster, Some((&Method::GET, &uri)));
+    let mut attempts = Attempts::new(destinations, call);
     let stall_signals = Default::default();
     let began = Instant::now();
     let mut tried = Vec::new();
     let mut hedged = HedgeState::new(&stall_signals);
     let start = |start, _| std::future::ready((pick_of(start), Err::<(), _>(TestError::Other)));
-    while let Some((pick, _)) = attempts.next_result(&mut hedged, start).await {
+    while let Some((mut pick, _)) = attempts.next_result(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
         let (delivery, after) = fails(ip.octets()[3]);
         sleep(after).await;
         tried.push(ip.octets()[3]);
-        attempts.record_failure(&pick, AttemptFailure { delivery, ..AttemptFailure::no_capacity("") });
+        attempts.record_failure(&mut pick, AttemptFailure { delivery, ..AttemptFailure::no_capacity("") });
     }
     (tried, Instant::now() - began)
 }
@@ -177,36 +176,38 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
 async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
     let service = &service_with_affinity(2);
     let balancer = &balancer();
-    let view = empty_view();
+    let view = Arc::new(view_of([]));
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let traffic = &balancer.port_balancer(service, PORT);
     let refresh = &|| None;
     for (is_dry_run, ending) in [(true, AttemptOutcome::Grpc(0)), (false, AttemptOutcome::Grpc(13))].repeat(5) {
-        let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
-        let rules =
-            AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-        let mut attempts =
-            Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules);
+        let destinations =
+            Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT, body: None };
+        let uri = Uri::default();
+        let call = CallProperties::new(service.clone(), PORT, &view.site.cluster, Some((&Method::GET, &uri)));
+        let mut attempts = Attempts::new(destinations, CallProperties { is_dry_run, ..call });
         let stall_signals = Default::default();
         let start = |start, _| std::future::ready((pick_of(start), Ok::<(), TestError>(())));
-        let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
-        attempts.record_ending(&pick, ending);
+        let (mut pick, _) =
+            attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
+        pick.record_ending(ending);
     }
-    assert_eq!(balancer.ejections(Instant::now()).len(), 1);
+    assert_eq!(balancer.ejections().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_attempt_is_resent_twice_to_its_destination_while_sessions_close() {
     let service = &service(5);
     let balancer = &balancer();
-    let view = empty_view();
+    let view = Arc::new(view_of([]));
     let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let traffic = &balancer.port_balancer(service, PORT);
     let refresh = &|| None;
-    let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
-    let rules =
-        AttemptPolicy { safety: RetrySafety::Unsafe, retry: None, budget: &service.traffic.retries, deadline: None };
-    let mut attempts = Attempts::new(destinations, BalancerContext::default(), None, rules);
+    let destinations =
+        Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT, body: None };
+    let uri = Uri::default();
+    let call = CallProperties::new(service.clone(), PORT, &view.site.cluster, Some((&Method::POST, &uri)));
+    let mut attempts = Attempts::new(destinations, call);
     let stall_signals = Default::default();
 
     for _ in 0..2 {
@@ -217,9 +218,43 @@ async fn each_attempt_is_resent_twice_to_its_destination_while_sessions_close() 
             starts.push((is_resend, pick.key().clone()));
             std::future::ready((pick, Err::<(), _>(TestError::SessionOver)))
         };
-        let (pick, _) = attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
+        let (mut pick, _) =
+            attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
 
         assert_eq!(starts, [false, true, true].map(|is_resend| (is_resend, pick.key().clone())));
-        attempts.record_failure(&pick, AttemptFailure::no_capacity(""));
+        attempts.record_failure(&mut pick, AttemptFailure::no_capacity(""));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn view_in_which_another_workload_has_the_address_ends_its_ejection() {
+    let first = service(1);
+    let mut replaced = Service::clone(&first);
+    Arc::make_mut(&mut replaced.endpoints)[0].workload = "shop/other".parse().expect("valid");
+    for (next, ejections) in [(service(3), 1), (Arc::new(replaced), 0)] {
+        let balancer = balancer();
+        let view = Arc::new(view_of([first.clone()]));
+        let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+        let traffic = &balancer.port_balancer(&first, PORT);
+        let site = &view.site;
+        let destinations = Destinations {
+            balancer: &balancer,
+            traffic,
+            sessions,
+            site,
+            service: &first,
+            refresh: &|| None,
+            port: PORT,
+            body: None,
+        };
+        let mut attempts = Attempts::new(destinations, CallProperties::new(first.clone(), PORT, &site.cluster, None));
+        let stall_signals = Default::default();
+        let start = |start, _| std::future::ready((pick_of(start), Ok::<(), TestError>(())));
+        let (mut pick, _) =
+            attempts.next_result(&mut HedgeState::new(&stall_signals), start).await.expect("an attempt");
+        pick.record_ending(AttemptOutcome::Unreachable);
+
+        balancer.record_view_changes(&view, &view_of([next]), Instant::now());
+        assert_eq!(balancer.ejections().len(), ejections);
     }
 }
