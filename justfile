@@ -42,8 +42,8 @@ compatibility *COMMITS:
 # The checks that are too long for CI. On GitHub, each of these parts is a job of .github/workflows/nightly.yml
 nightly: nightly-simulations nightly-optimized nightly-long nightly-packages compatibility
 
-# More seeds of the simulations, and a year of churn
-nightly-simulations: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20") (sim-overload-nightly "4") sim-year
+# More seeds of the simulations, a year of churn, and the random worlds
+nightly-simulations: (sim-nightly "100") (sim-calls-nightly "1000") (sim-links-nightly "50") (sim-brownout-nightly "20") (sim-overload-nightly "4") sim-year (worlds "--no-gain")
 
 # The optimized build with its demo and the quiet day, and the builds for macOS and arm64
 nightly-optimized:
@@ -132,6 +132,10 @@ sim-overload SCENARIO SEED:
 sim-overload-nightly SEEDS="4":
     SIM_SEEDS=100 cargo test --workspace --lib overload::tests
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::overload -- --ignored --nocapture
+
+# Isthmus against no mesh at all, in random worlds; `just worlds --help` has the options (tests/README.md)
+worlds *ARGS:
+    cargo run --quiet --release -p isthmus-worlds -- {{ARGS}}
 
 # Routine work under calls that must neither fail nor move, for about so many minutes (root; tests/README.md)
 quiet-day SEED="0" MINUTES="20":

@@ -19,7 +19,7 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &str); 21] = [
+const ALLOWED: [(&str, &str); 22] = [
     ("isthmus-model", ""),
     ("isthmus-decision", "model"),
     ("isthmus-runtime", "model"),
@@ -43,10 +43,11 @@ const ALLOWED: [(&str, &str); 21] = [
     ("isthmus-demo", "api cli config identity model proxy settings sources"),
     ("isthmus", "cli gateway proxy demo"),
     ("isthmus-tests", ""),
+    ("isthmus-worlds", "model decision"),
     ("isthmus-test-features", "model decision"),
 ];
 /// The modules whose comment has a table of layers. A submodule uses only those of earlier rows.
-const LAYERED: [&str; 9] = [
+const LAYERED: [&str; 10] = [
     "federation/model/src/lib.rs",
     "federation/model/src/rules.rs",
     "federation/src/lib.rs",
@@ -56,6 +57,7 @@ const LAYERED: [&str; 9] = [
     "gateway/src/lib.rs",
     "gateway/src/observe.rs",
     "gateway/src/peering.rs",
+    "tests/worlds/src/lib.rs",
 ];
 /// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
@@ -417,7 +419,8 @@ fn test_features_are_not_enabled_in_installed_binaries() {
         libraries(selection).into_iter().filter(is_for_tests).collect::<Vec<_>>()
     };
     assert!(with_test_features(&["--workspace"]).len() >= TEST_FEATURES.len(), "the tests' build has them");
-    let programs = ["--edges", "no-dev", "--workspace", "--exclude", "isthmus-test-features"];
+    let programs =
+        ["--edges", "no-dev", "--workspace", "--exclude", "isthmus-test-features", "--exclude", "isthmus-worlds"];
     assert_none(&with_test_features(&programs), "ask for this feature under [dev-dependencies]");
 }
 
