@@ -81,7 +81,12 @@ pub enum BalancerEffect {
     /// A destination was ejected for this time.
     Ejected(UpstreamKey, EjectionCause, Duration),
     /// An ejected destination gets calls again.
-    Readmitted(UpstreamKey),
+    Readmitted {
+        /// The destination.
+        destination: UpstreamKey,
+        /// Whether it had completed no calls.
+        has_hung: bool,
+    },
     /// Calls skip a cluster for this reason, or no longer do. `None` is the local cluster.
     ClusterSkipped(Option<ClusterName>, Option<SkipReason>),
     /// The gateway is to learn that calls skip a cluster.

@@ -14,12 +14,12 @@ mod tally;
 
 use std::collections::BTreeMap;
 
+use isthmus_model::name::{ClusterName, Label, ServiceName};
 use shift::Shift;
 pub use tally::{CallOutcome, Tally};
 use tally::{LatencyBaselines, TOLERATED_COST, TallyWindow};
 
 use crate::switches::Heuristic;
-use isthmus_model::name::{ClusterName, Label, ServiceName};
 
 /// Identifies the instances of one cluster; `None` is the caller's cluster.
 pub type Group = Option<ClusterName>;

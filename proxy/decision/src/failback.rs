@@ -7,9 +7,10 @@ pub mod open_calls;
 
 use std::time::Duration;
 
-use crate::plan::{LocalityPlan, WHOLE};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::Warmup;
+
+use crate::plan::{LocalityPlan, WHOLE};
 
 /// The shares of a plan, and the time for which the held-back levels have been healthy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

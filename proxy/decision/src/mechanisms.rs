@@ -1,7 +1,7 @@
 //! The mechanisms that act on a call, and the table of the rules under which each one acts.
 //!
-//! Code asks this table, and never the settings from which a [`Balancing`] was resolved. The manual has the same table
-//! in `docs/reference/balancing.md`, and a test compares the two.
+//! Where a mechanism depends on the rule, code asks this table, and never the settings from which a [`Balancing`] was
+//! resolved. The manual has the same table in `docs/reference/balancing.md`, and a test compares the two.
 
 use isthmus_model::view::{Balancing, InstanceRule};
 
@@ -10,7 +10,7 @@ use crate::switches::{self, switchable};
 switchable! {
     /// A mechanism that decides where a call goes, or whether it waits.
     Mechanism {
-        /// A cluster with less than 71 % of its instances passes calls on.
+        /// A cluster below 71 % of its instances spills calls within its priority.
         Spill,
         /// A mostly ejected cluster gets calls, if no other has room.
         Panic,

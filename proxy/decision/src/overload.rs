@@ -44,6 +44,12 @@ use slots::Slots;
 use crate::mechanisms::Mechanism;
 use crate::switches::Heuristic;
 
+/// Returns how many overloaded instances a gateway asks to take one request. The others are probably as full.
+#[must_use]
+pub fn instances_asked_max() -> usize {
+    if Heuristic::OtherInstances.is_on() { 3 } else { 1 }
+}
+
 /// Whether a limit may refuse requests at present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shedding {

@@ -21,8 +21,6 @@ pub use failover::failover_clusters;
 pub use regular::regular_parts;
 pub use rendezvous::AffinityTable;
 
-use crate::mechanisms::Mechanism;
-
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::{Locality, Proximity};
@@ -32,6 +30,8 @@ use isthmus_model::service::affinity::score;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::service::{Endpoint, Preference};
 use isthmus_model::view::{GatewayEndpoint, RemoteBackend, Service};
+
+use crate::mechanisms::Mechanism;
 
 /// Envoy's overprovisioning factor, in per mille: a level keeps all traffic until less than 1/1.4 of it is healthy, and
 /// then traffic spills to the next.

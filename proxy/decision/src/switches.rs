@@ -45,6 +45,18 @@ switchable! {
         EjectionBackoff,
         /// Ejection: a call of any kind may probe an instance at which several kinds hang.
         ProbeOfAnyKind,
+        /// Ejection: no probe goes to an instance at which calls hang too.
+        ProbeCooldown,
+        /// Ejection: a probe of another kind proves a hang only when it is repeated.
+        RepeatedProbe,
+        /// Ejection: one for a hang lasts at least 10 s.
+        LongHangEjection,
+        /// Ejection: an opened connection clears no recent failure.
+        DoubtfulOpening,
+        /// Retry: a remote gateway is tried three times.
+        GatewayRepeats,
+        /// Retry: a destination that has failed slowly is not tried again.
+        PromptFailuresOnly,
         /// Retry: after two failures, a call prefers the next nearest clusters.
         LevelExhaustion,
         /// Retry: a call that has no other destination tries an ejected one.
@@ -105,6 +117,10 @@ switchable! {
         LowRateDiscount,
         /// Comparison: the suspect keeps more calls if the target's results are noisy.
         NoiseAllowance,
+        /// Ranking: a call that its own cluster has refused is a failover in all others.
+        RefusedHome,
+        /// Limit: a gateway offers a refused request to two other instances.
+        OtherInstances,
         /// Limit: many requests ahead of an abandoned one show a queue.
         CrowdEvidence,
         /// Limit: a line of slow answers shows a queue.

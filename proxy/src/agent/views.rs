@@ -227,10 +227,10 @@ mod tests {
     use std::time::SystemTime;
 
     use isthmus_identity::RootAuthority;
+    use isthmus_model::fixture::{service, view_of};
     use isthmus_model::view::LookupKey;
 
     use super::*;
-    use isthmus_model::fixture::{service, view_of};
 
     fn site() -> Site {
         Site {

@@ -79,6 +79,7 @@ mod tests {
 
     use isthmus_decision::overload::Arrival;
     use isthmus_identity::tls::LiveIdentity;
+    use isthmus_model::fixture::{PORT, service, view_of};
     use isthmus_model::service::ConcurrencyLimit;
     use prometheus_client::registry::Registry;
     use tokio::task::yield_now;
@@ -86,7 +87,6 @@ mod tests {
     use super::*;
     use crate::observe::pairs::SERIES_TTL;
     use crate::{DataPlane, Metrics};
-    use isthmus_model::fixture::{PORT, service, view_of};
 
     /// A data plane that has called the only service of its view.
     struct Caller {

@@ -1,10 +1,10 @@
 //! Header fields that a proxy removes or adds.
 
-use isthmus_decision::balancer::RequestRank;
 use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, uri};
+use isthmus_decision::balancer::RequestRank;
 use isthmus_decision::overload::Criticality;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::http::Scheme;

@@ -21,6 +21,9 @@ pub(super) use attempt::{AttemptError, check_delivery};
 pub(super) use direct::CallAuthorizers;
 use http::{Response, StatusCode};
 use http_body::Body as _;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
+use isthmus_decision::outcome::AttemptOutcome;
+use isthmus_decision::overload::instances_asked_max;
 use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ClusterName;
 use isthmus_model::rules::http::RouteRule;
@@ -54,11 +57,7 @@ use crate::upstream::balance::attempts::{AttemptStart, Attempts, Destinations, H
 use crate::upstream::balance::circuit_breaker::ResourceKind;
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
-use isthmus_decision::failure::{AttemptFailure, Delivery};
-use isthmus_decision::outcome::AttemptOutcome;
 
-/// The most overloaded instances that a gateway asks to take one request. The others are probably as full.
-const INSTANCES_ASKED_MAX: usize = 3;
 /// The pause between the rounds of attempts of a detached request. It allows five rounds at most.
 const REDELIVERY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -335,7 +334,7 @@ pub(super) async fn to_application(
                 Err(error) => {
                     refusals += 1;
                     refusal = Some(Error::busy(error.to_string()));
-                    if refusals < INSTANCES_ASKED_MAX && call.may_move_after(&error) {
+                    if refusals < instances_asked_max() && call.may_move_after(&error) {
                         continue;
                     }
                     break;

@@ -18,6 +18,8 @@ use forms::{check_response, http1_form, http2_form};
 use h2::ext::Protocol;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{Request, Response, StatusCode, Version};
+use isthmus_decision::failure::Delivery;
+use isthmus_decision::retry::RetrySafety;
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 
 use super::istio::IstioClient;
@@ -38,8 +40,6 @@ use crate::net::socket::{BoxedStream, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::upstream::session::SessionSendError;
 use crate::workers;
-use isthmus_decision::failure::Delivery;
-use isthmus_decision::retry::RetrySafety;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
 /// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried

@@ -382,9 +382,9 @@ async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::
 #[cfg(test)]
 mod tests {
     use isthmus_identity::VerifyError;
+    use isthmus_model::fixture::{PORT, remote, service};
 
     use super::*;
-    use isthmus_model::fixture::{PORT, remote, service};
 
     /// Returns the milliseconds after which an unanswered dial through a relay is reported as stalled.
     async fn millis_until_stall(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {

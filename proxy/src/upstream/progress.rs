@@ -3,7 +3,6 @@
 //! Only services that may have a standby are watched. A cancelled request shows no completion, so a few of those that
 //! callers abandon stay open as witnesses. The rules are in [`isthmus_decision::progress`].
 
-use crate::upstream::balance::outcome::head_outcome;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 use isthmus_decision::progress::{CallProfile, ProgressRecord, ProgressReport, is_witness};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::http::Body;
 use crate::idle_time::IdleTime;
 use crate::observe::flow::grpc_status;
-use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
+use crate::upstream::balance::outcome::head_outcome;
 
 /// The host of a request for a report, whose path is the service's port. It begins like that of a dry run, so no data
 /// plane passes the request to its application.

@@ -123,12 +123,12 @@ fn sidecar_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
 mod tests {
     use std::sync::Arc;
 
+    use isthmus_model::fixture::{service, view_of};
     use isthmus_model::service::Endpoint;
     use isthmus_tests::harness::pace_clock;
     use tokio::net::TcpSocket;
 
     use super::*;
-    use isthmus_model::fixture::{service, view_of};
 
     const POD: [u8; 4] = [127, 0, 0, 1];
     const OWN: [u8; 4] = [127, 0, 0, 2];

@@ -364,6 +364,29 @@ fn watch_guards_end_with_their_statement() {
     assert_none(&offenders.collect::<Vec<_>>(), "end the borrow in its own statement, with `.clone()`");
 }
 
+/// A seed replays a world only if the decisions get all of their inputs as arguments.
+#[test]
+fn decisions_have_no_clock_lock_or_randomness() {
+    let impure =
+        ["::now()", ".elapsed()", "Mutex", "RwLock", "Atomic", "HashMap", "HashSet", "std::fs", "std::io", "std::env"];
+    let decisions = sources().filter(|path| short(path).starts_with("proxy/decision/") && !is_test(path));
+    let offenders = decisions.flat_map(|path| {
+        let text = without_tests(&path);
+        let found = impure.iter().filter(|word| text.contains(**word));
+        found.map(|word| format!("{}: {word}", short(&path))).collect::<Vec<_>>()
+    });
+    assert_none(&offenders.collect::<Vec<_>>(), "take it as an argument, or leave it to the shell");
+}
+
+#[test]
+fn only_the_random_worlds_switch_mechanisms_off() {
+    let may_switch = |path: &PathBuf| {
+        ["proxy/decision/", "tests/worlds/", "tests/tests/"].iter().any(|at| short(path).starts_with(at))
+    };
+    let offenders = sources().filter(|path| !may_switch(path) && read(path).contains("switches::"));
+    assert_none(&offenders.map(|path| short(&path)).collect::<Vec<_>>(), "no setting may reach a switch");
+}
+
 fn allowed_table_has(name: &str) -> bool {
     ALLOWED.iter().any(|(ours, _)| *ours == name)
 }

@@ -2,9 +2,10 @@
 
 use std::net::Ipv4Addr;
 
-use super::*;
 use isthmus_model::rules::authorization::{AccessRules, AuthzAction};
 use isthmus_model::rules::selector::Selector;
+
+use super::*;
 
 const INSTANCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 11, 21)), 8080);
 

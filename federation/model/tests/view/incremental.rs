@@ -1,8 +1,5 @@
 //! An incrementally built view equals the one built from scratch.
 
-use proptest::prelude::*;
-
-use super::*;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction};
 use isthmus_model::rules::http::{HttpRoute, Match, Parent, PathMatch, RouteAction as HttpAction, RouteRule};
@@ -11,6 +8,9 @@ use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::service::selection::SidecarGroup;
 use isthmus_model::service::{ExportedOptions, TrafficClaim};
+use proptest::prelude::*;
+
+use super::*;
 
 const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.

@@ -1,7 +1,8 @@
 //! The instances of headless services in other clusters.
 
-use super::*;
 use isthmus_model::catalog::{Import, Imports};
+
+use super::*;
 
 #[test]
 fn an_instance_of_another_cluster_is_reached_through_its_gateway() {

@@ -1,5 +1,6 @@
 //! Views built from a registry of three clusters, seen from `us-east`.
 
+mod balancing;
 mod direct;
 mod incremental;
 mod instances;
@@ -14,7 +15,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-
 use isthmus_decision::plan::{UpstreamKey, plan};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture::{self, ROOT, introduction};

@@ -1,12 +1,13 @@
 //! Tests the rules for open calls: to an instance that is in several services, and on the caller's side.
 
-use super::*;
 use isthmus_model::access::reauthorization::{
     EstablishedCall, ExportBan, RoutedDestination, crossed_border, export_ban,
 };
 use isthmus_model::rules::authorization::{AccessRequest, AccessRules, AuthzAction, AuthzRule, Caller};
 use isthmus_model::rules::residency::ResidencyRule;
 use isthmus_model::rules::selector::Selector;
+
+use super::*;
 
 fn add_policy(view: &mut View, name: &str, rules: AccessRules) {
     let name = name.to_owned().try_into().expect("a name");

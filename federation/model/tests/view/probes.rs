@@ -1,7 +1,8 @@
 //! Tests how the results of probes decide the health of instances.
 
-use super::*;
 use isthmus_model::service::HealthProtocol;
+
+use super::*;
 
 #[test]
 fn probe_results_set_endpoint_health_per_port() {

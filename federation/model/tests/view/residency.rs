@@ -2,7 +2,6 @@
 
 mod standbys;
 
-use super::*;
 use isthmus_decision::plan::failover_clusters;
 use isthmus_decision::plan::standby::decide_standby;
 use isthmus_decision::plan::why_no_instance;
@@ -15,6 +14,8 @@ use isthmus_model::rules::residency::{RESIDENCY_NAME_LEN_MAX, RESIDENCY_RULES_MA
 use isthmus_model::rules::subsets::{SUBSETS_MAX, Subset};
 use isthmus_model::rules::traffic::TrafficPolicy;
 use isthmus_model::service::TrafficClaim::{self, Priority, Share};
+
+use super::*;
 
 const API: &str = "pay/api";
 const OTHER: &str = "shop/reviews";

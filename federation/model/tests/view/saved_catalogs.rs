@@ -1,7 +1,8 @@
 //! Reports of gateways whose catalogs are not current.
 
-use super::*;
 use isthmus_model::value::freshness::CatalogFreshness::{Current, DisconnectedAt, SavedAt};
+
+use super::*;
 
 #[test]
 fn only_reports_from_the_freshest_catalog_count() {

@@ -1,7 +1,8 @@
 //! The identities that clusters report outside the registry.
 
-use super::*;
 use isthmus_model::service::{IDENTITIES_PER_EXPORT_MAX, ReportedServer};
+
+use super::*;
 
 const WORKLOAD: &str = "spiffe://us-west.acme.mesh/ns/shop/sa/reviews";
 const GATEWAY: &str = "spiffe://us-west.acme.mesh/gateway/gw-1";

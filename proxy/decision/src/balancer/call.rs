@@ -26,6 +26,7 @@ use crate::retry::{
     AttemptCommand, AttemptEvent, AttemptPolicy, Engine, EngineInputs, Payload, RetryCost, RetrySafety,
     TriedDestinations,
 };
+use crate::switches::Heuristic;
 
 /// A failure is prompt if it occurs within this time plus three round trips. Destinations that took longer to fail are
 /// not retried, because the client would wait as long again.
@@ -224,6 +225,7 @@ impl LoadBalancer {
         let round_trip = environment.round_trip(choice.key()).unwrap_or_default();
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = call.properties.retry.is_some()
+            || !Heuristic::PromptFailuresOnly.is_on()
             || now - call.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
         let may_revisit = is_prompt && !matches!(delivery, Delivery::NoCapacity | Delivery::Busy);
         call.tried.record_failed(choice.key(), choice.proximity, may_revisit);

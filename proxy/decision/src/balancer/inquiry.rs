@@ -67,7 +67,7 @@ impl LoadBalancer {
             }
             (true, false) => {
                 state.outlier = OutlierRecord::default();
-                self.after_readmission(endpoint, now);
+                self.after_readmission(endpoint, true, now);
             }
             (false, false) | (true, true) => {}
         }

@@ -12,6 +12,7 @@ use crate::comparison::Group;
 use crate::mechanisms::Mechanism;
 use crate::overload::Criticality;
 use crate::plan::{WHOLE, regular_parts};
+use crate::switches::Heuristic;
 
 /// A request's standing at an overloaded instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +34,7 @@ pub(super) struct Ranking {
 
 impl Ranking {
     pub(super) fn record_refusal(&mut self, choice: &Choice) {
-        if choice.rank.criticality == Criticality::Regular {
+        if choice.rank.criticality == Criticality::Regular && Heuristic::RefusedHome.is_on() {
             self.home = Some(Box::new(choice.key().cluster().cloned()));
         }
     }

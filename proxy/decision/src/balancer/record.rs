@@ -90,7 +90,8 @@ impl LoadBalancer {
     }
 
     fn record_opened(&mut self, choice: &mut Choice, now: Instant) {
-        let has_failed = self.endpoints[choice.endpoint()].errors.permille(now) > 0;
+        let has_failed =
+            self.endpoints[choice.endpoint()].errors.permille(now) > 0 && Heuristic::DoubtfulOpening.is_on();
         let change = if has_failed { OutlierRecord::record_opened_after_failure } else { OutlierRecord::record_opened };
         self.record_latency(choice, now);
         self.record_alive(choice, change, now);
@@ -186,14 +187,14 @@ impl LoadBalancer {
     fn readmit_if(&mut self, endpoint: &EndpointHandle, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
         let record = &mut self.endpoints[endpoint].outlier;
         if !record.is_clean() && change(record) {
-            self.after_readmission(endpoint, now);
+            self.after_readmission(endpoint, false, now);
         }
     }
 
-    pub(super) fn after_readmission(&mut self, endpoint: &EndpointHandle, now: Instant) {
+    pub(super) fn after_readmission(&mut self, endpoint: &EndpointHandle, has_hung: bool, now: Instant) {
         self.endpoints[endpoint].slow_start_since = Some(now);
         self.generation += 1;
-        self.effects.push(BalancerEffect::Readmitted(endpoint.key().clone()));
+        self.effects.push(BalancerEffect::Readmitted { destination: endpoint.key().clone(), has_hung });
     }
 
     /// Acts on the result of a change to an outlier record, which is the duration of a new ejection or none.

@@ -1,10 +1,11 @@
 //! Selects the clusters to which a comparison may move calls.
 
-use super::Group;
-use crate::plan::{LocalityPlan, Priority, Upstream};
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::{ClusterSteering, Service};
+
+use super::Group;
+use crate::plan::{LocalityPlan, Priority, Upstream};
 
 /// The maximum number of clusters tried as failover targets, nearest first. If all of them are degraded, the fault is
 /// not regional, so trying more would not help.

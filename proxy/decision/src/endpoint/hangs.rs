@@ -65,7 +65,7 @@ impl AbandonedCalls {
 
     /// Whether the destination has lately left a call unanswered.
     pub(crate) fn is_recent(&self, now: Instant) -> bool {
-        now < self.last_abandoned_at + PROBE_TARGET_COOLDOWN
+        now < self.last_abandoned_at + PROBE_TARGET_COOLDOWN && Heuristic::ProbeCooldown.is_on()
     }
 
     /// Whether a call of this kind should go elsewhere as a probe.
@@ -83,7 +83,7 @@ impl AbandonedCalls {
 
     /// Whether the destination is proven to hang, given that another destination answered a probe call in `took`.
     pub(crate) fn is_hang_proven(&self, took: Duration) -> bool {
-        self.is_decisive && took < self.longest_wait
+        (self.is_decisive || !Heuristic::RepeatedProbe.is_on()) && took < self.longest_wait
     }
 }
 

@@ -280,7 +280,8 @@ impl OutlierRecord {
     }
 
     fn eject(&mut self, policy: &OutlierDetection, now: Instant) -> Duration {
-        let ejection_min = self.probe_latency.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
+        let is_long = self.probe_latency.is_some() && Heuristic::LongHangEjection.is_on();
+        let ejection_min = if is_long { HUNG_EJECTION_MIN } else { Duration::ZERO };
         let doublings = if Heuristic::EjectionBackoff.is_on() { self.ejections.min(10) } else { 0 };
         let doubled = policy.first.max(ejection_min).saturating_mul(1 << doublings);
         let ejected_for = doubled.min(policy.longest.max(ejection_min));

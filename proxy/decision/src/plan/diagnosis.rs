@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::plan;
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::Preference;
 use isthmus_model::view::{Extent, Service};
+
+use super::plan;
 
 /// Says which rule divides the calls for `port` among clusters. `own` is the calling cluster.
 #[must_use]

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{WHOLE, cluster_shares, remote};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::LocalityShare;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::Service;
+
+use super::{WHOLE, cluster_shares, remote};
 
 /// Shares that differ by no more than this, in per mille, differ only by rounding.
 const ROUNDING_PERMILLE: u32 = 5;

@@ -7,7 +7,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{INSTANCE, PlanCandidate, Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::registry::node::NodeId;
@@ -15,6 +14,8 @@ use isthmus_model::service::Capacity;
 use isthmus_model::service::affinity::score;
 use isthmus_model::service::selection::{Selection, SidecarId};
 use isthmus_model::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
+
+use super::{INSTANCE, PlanCandidate, Upstream, UpstreamKey};
 
 /// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity, unless
 /// the service is exported. For larger services, the remote gateways assign client groups to

@@ -15,10 +15,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{LocalityPlan, Priority, Upstream};
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::affinity::{portable_hash, portable_score, weighted_score};
 use isthmus_model::service::selection::{Selection, SidecarId, VariantId};
+
+use super::{LocalityPlan, Priority, Upstream};
 
 /// The mapping of keys to a plan's destinations. `T` is the caller's state for a destination.
 #[derive(Debug)]

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::steered::cluster_sort_key;
-use super::{Upstream, UpstreamKey, WHOLE, remote};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::{Endpoint, TrafficClaim};
 use isthmus_model::view::{ClusterSteering, RemoteBackend, RemoteCluster, Service};
+
+use super::steered::cluster_sort_key;
+use super::{Upstream, UpstreamKey, WHOLE, remote};
 
 /// The round trips added to the stated delay. The first call to an idle cluster behind NAT takes five and a half.
 const STANDBY_ROUND_TRIPS: u32 = 6;

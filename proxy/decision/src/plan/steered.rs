@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CandidatePool, PlanCandidate, Priority, WHOLE, scale_shares};
 use isthmus_model::name::ClusterName;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::view::{ClusterSteering, Steering};
+
+use super::{CandidatePool, PlanCandidate, Priority, WHOLE, scale_shares};
 
 /// An exporting cluster; `None` is the local one.
 type Exporter<'a> = Option<&'a ClusterName>;

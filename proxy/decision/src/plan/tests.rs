@@ -6,15 +6,15 @@ mod lookup;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use proptest::prelude::*;
-
-use super::*;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use isthmus_model::service::selection::{SidecarGroup, SidecarGroups, SidecarId, VariantId};
 use isthmus_model::service::{AppProtocol, Capacity, ServicePort};
 use isthmus_model::view::{Extent, GatewayEndpoint, RemoteCluster};
+use proptest::prelude::*;
+
+use super::*;
 
 pub(super) const PORT: u16 = 9080;
 

@@ -87,7 +87,10 @@ impl TriedDestinations {
     /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
     pub(crate) fn may_repeat(&self, key: &UpstreamKey) -> bool {
         let tries = self.destinations.iter().filter(|tried| tried.key == *key).count();
-        matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
+        matches!(key, UpstreamKey::Remote(..))
+            && !key.is_remote_sidecar()
+            && tries < TRIES_PER_GATEWAY
+            && Heuristic::GatewayRepeats.is_on()
     }
 
     /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are stalled at this level.

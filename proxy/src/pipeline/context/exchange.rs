@@ -1,11 +1,11 @@
 //! A request, with the state that the stages attach to it.
 
-use isthmus_decision::balancer::RequestRank;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, uri};
+use isthmus_decision::balancer::RequestRank;
 use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::Audited;
 use isthmus_model::rules::http::Scheme;

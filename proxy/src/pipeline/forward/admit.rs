@@ -1,12 +1,15 @@
 //! Passes a request through its instance's [overload protection](crate::upstream::admission), and records the
 //! instance's [progress](crate::upstream::progress).
 
-use isthmus_decision::balancer::RequestRank;
 use std::net::{IpAddr, SocketAddr};
 
 use http::header::{CONTENT_LENGTH, USER_AGENT};
 use http::{Response, StatusCode};
+use isthmus_decision::balancer::RequestRank;
+use isthmus_decision::call_kind::{CallKind, request_profile};
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 use isthmus_decision::overload::{Arrival, ClientKey, Criticality, Ending};
+use isthmus_decision::retry::RetrySafety;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::Service;
 
@@ -19,9 +22,6 @@ use crate::pipeline::context::{Connection, ConnectionScope, Exchange, PeerSessio
 use crate::upstream::admission::{Entry, Permit};
 use crate::upstream::application::AppError;
 use crate::upstream::progress::WatchedRequest;
-use isthmus_decision::call_kind::{CallKind, request_profile};
-use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
-use isthmus_decision::retry::RetrySafety;
 
 /// The paths of gRPC's health protocol.
 const GRPC_HEALTH_PATHS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];

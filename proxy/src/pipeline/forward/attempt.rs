@@ -1,13 +1,14 @@
 //! One attempt at one upstream, and the classification of its failure for retries and outlier detection.
 
-use crate::upstream::balance::outcome::no_local_port;
-use isthmus_decision::balancer::RequestRank;
-use isthmus_decision::failure::FailedStep;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::{Response, StatusCode, uri};
+use isthmus_decision::balancer::RequestRank;
+use isthmus_decision::failure::FailedStep;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
 use isthmus_decision::plan::{Upstream, UpstreamKey};
+use isthmus_decision::retry::RetrySafety;
 use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant as Deadline, timeout_at};
 
@@ -28,10 +29,9 @@ use crate::upstream::application::{AppError, ApplicationPool, PoolSettings, Reus
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::SessionFailure;
 use crate::upstream::balance::circuit_breaker::ResourceKind;
+use crate::upstream::balance::outcome::no_local_port;
 use crate::upstream::session::{Lease, SessionLiveness, SessionTarget};
 use crate::upstream::stall::StallSignal;
-use isthmus_decision::failure::{AttemptFailure, Delivery};
-use isthmus_decision::retry::RetrySafety;
 
 /// One attempt at one upstream.
 pub(super) struct Attempt<'a> {

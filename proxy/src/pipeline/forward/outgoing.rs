@@ -1,9 +1,5 @@
 //! A request on its way out, and its form for an application or another data plane.
 
-use isthmus_decision::balancer::CallProperties;
-use isthmus_decision::balancer::RequestRank;
-use isthmus_decision::failure::FailedStep;
-use isthmus_model::view::{Service, Site};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,9 +9,16 @@ use bytes::Bytes;
 use h2::ext::Protocol;
 use http::header::{Entry, HOST};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, uri};
+use isthmus_decision::balancer::CallProperties;
+use isthmus_decision::balancer::RequestRank;
+use isthmus_decision::failure::FailedStep;
+use isthmus_decision::failure::{AttemptFailure, Delivery};
+use isthmus_decision::outcome::AttemptOutcome;
+use isthmus_decision::retry::RetrySafety;
 use isthmus_model::rules::http::{Retry, RouteRule};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
+use isthmus_model::view::{Service, Site};
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
@@ -38,9 +41,6 @@ use crate::pipeline::context::{
 };
 use crate::upstream::application::{ApplicationPool, PoolSettings, Reuse};
 use crate::upstream::private::PrivateUpstream;
-use isthmus_decision::failure::{AttemptFailure, Delivery};
-use isthmus_decision::outcome::AttemptOutcome;
-use isthmus_decision::retry::RetrySafety;
 
 /// An outgoing request, which can be resent.
 pub(super) struct UpstreamRequest<'a> {

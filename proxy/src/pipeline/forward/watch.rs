@@ -1,13 +1,13 @@
 //! Reports to the balancer the outcomes that an attempt's result does not cover: the client disconnects, or the
 //! response fails after its headers.
 
-use crate::upstream::balance::outcome::abandoned_outcome;
-use crate::upstream::balance::outcome::head_outcome;
-use isthmus_decision::balancer::Observation;
 use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
+use isthmus_decision::balancer::Observation;
+use isthmus_decision::call_kind::CallKind;
+use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 use isthmus_model::view::Service;
 use tokio::time::Instant;
 
@@ -19,9 +19,9 @@ use crate::http::replay::ClientFailureFlag;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::context::is_dry_run;
 use crate::upstream::balance::Pick;
+use crate::upstream::balance::outcome::abandoned_outcome;
+use crate::upstream::balance::outcome::head_outcome;
 use crate::upstream::session::{Lease, SessionLiveness};
-use isthmus_decision::call_kind::CallKind;
-use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 
 /// An attempt that waits for its response. A drop before [`mark_finished`](Self::mark_finished) means that the client
 /// has disconnected, or that another attempt has won.

@@ -1,8 +1,5 @@
 //! Opens a byte stream to the first upstream of a service that accepts it.
 
-use crate::upstream::balance::outcome::no_local_port;
-use isthmus_decision::balancer::{CallProperties, Observation};
-use isthmus_decision::failure::FailedStep;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
@@ -12,6 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
+use isthmus_decision::balancer::{CallProperties, Observation};
+use isthmus_decision::failure::AttemptFailure;
+use isthmus_decision::failure::FailedStep;
+use isthmus_decision::outcome::AttemptOutcome;
 use isthmus_decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
 use tokio::io::AsyncRead;
@@ -43,10 +44,9 @@ use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptStart, Attempts, Destinations, HedgeState};
 use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
+use crate::upstream::balance::outcome::no_local_port;
 use crate::upstream::session::{Lease, SessionTarget};
 use crate::upstream::stall::StallSignal;
-use isthmus_decision::failure::AttemptFailure;
-use isthmus_decision::outcome::AttemptOutcome;
 
 /// A byte stream to an instance of a service.
 pub(super) struct UpstreamTunnel {

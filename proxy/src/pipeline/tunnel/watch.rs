@@ -1,8 +1,6 @@
 //! Reports to the balancer whether the server responds on a TCP connection, or either side closes it first. On the
 //! landing side, records the server's answers as its [progress](crate::upstream::progress).
 
-use crate::upstream::balance::outcome::abandoned_outcome;
-use isthmus_decision::balancer::Observation;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -11,6 +9,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use isthmus_decision::balancer::Observation;
+use isthmus_decision::call_kind::{CONNECTION_PROFILE, CallKind};
+use isthmus_decision::outcome::AttemptOutcome;
 use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
@@ -19,10 +20,9 @@ use crate::net::socket::{BoxedStream, ByteStream};
 use crate::net::tcp::TcpStream;
 use crate::pipeline::context::{Connection, ConnectionScope};
 use crate::upstream::balance::Pick;
+use crate::upstream::balance::outcome::abandoned_outcome;
 use crate::upstream::progress::InstanceProgress;
 use crate::upstream::session::SessionLiveness;
-use isthmus_decision::call_kind::{CONNECTION_PROFILE, CallKind};
-use isthmus_decision::outcome::AttemptOutcome;
 
 /// The minimum wait after which a client's close is recorded as an abandoned call. A client that closes sooner is
 /// probing the port, or only sends.

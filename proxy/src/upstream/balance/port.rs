@@ -110,7 +110,10 @@ impl PortBalancer {
                         }
                     }
                 }
-                BalancerEffect::Readmitted(destination) => {
+                BalancerEffect::Readmitted { destination, has_hung: true } => {
+                    tracing::info!(%service, ?destination, "ejected upstream completes calls again");
+                }
+                BalancerEffect::Readmitted { destination, has_hung: false } => {
                     tracing::info!(%service, ?destination, "ejected upstream answers again");
                 }
                 BalancerEffect::ClusterSkipped(cluster, reason) => {

@@ -104,10 +104,10 @@ impl RefusedSessions {
 mod tests {
     use std::sync::Arc;
 
+    use isthmus_model::fixture::remote;
     use isthmus_model::view::{Coverage, Site};
 
     use super::*;
-    use isthmus_model::fixture::remote;
 
     const SECOND: Duration = Duration::from_secs(1);
 

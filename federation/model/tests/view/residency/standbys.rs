@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::*;
 use isthmus_decision::plan::standby::SkipReason;
 use isthmus_model::health::{PeerReachability, ReachabilityReport, ShutOut};
 use isthmus_model::service::ExportTo;
+
+use super::*;
 
 /// Returns an export with `claim` that only `near` may call.
 fn hidden(claim: TrafficClaim) -> Export {

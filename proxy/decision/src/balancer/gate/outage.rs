@@ -14,9 +14,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;
+
 use crate::plan::UpstreamKey;
 use crate::plan::standby::SkipReason;
-use isthmus_model::service::ENDPOINTS_PER_SERVICE_MAX;
 
 /// How long probes continue after the last call, so that a rare caller need not wait for the delay each time.
 const PROBING_AFTER_CALL: Duration = Duration::from_secs(600);

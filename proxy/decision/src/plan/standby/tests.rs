@@ -1,10 +1,10 @@
+use isthmus_model::name::locality::Proximity;
 use proptest::prelude::*;
 
 use super::super::plan;
 use super::super::steered::tests::{ALL_READY, UNSTEERED, any_standing, priority, share, shares, steered_service};
 use super::super::tests::{PORT, remote, service, with_sidecars};
 use super::*;
-use isthmus_model::name::locality::Proximity;
 
 fn label(cluster: Option<&ClusterName>) -> &str {
     cluster.map_or("own", ClusterName::as_str)

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use isthmus_model::health::Reach;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::rules::traffic::{LocalityShare, TrafficPolicy};
+use isthmus_model::view::{Extent, Service};
 use proptest::prelude::*;
 
 use super::super::tests::{PORT, remote, service};
 use super::super::{LocalityPlan, deciding_rule, plan};
 use super::*;
-use isthmus_model::health::Reach;
-use isthmus_model::name::locality::Proximity;
-use isthmus_model::rules::traffic::{LocalityShare, TrafficPolicy};
-use isthmus_model::view::{Extent, Service};
 
 pub(in crate::plan) const UNSTEERED: ClusterSteering = ClusterSteering { claim: None, evacuated_permille: 0 };
 pub(in crate::plan) const ALL_READY: [u8; 4] = [4; 4];

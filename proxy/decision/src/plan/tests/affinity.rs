@@ -1,9 +1,10 @@
 //! The mapping of an exported service's keys, as callers in different clusters compute it.
 
-use super::*;
 use isthmus_model::service::TrafficClaim;
 use isthmus_model::service::affinity::portable_hash;
 use isthmus_model::view::{ClusterSteering, Steering};
+
+use super::*;
 
 const USERS: usize = 3_000;
 /// The number of a cluster that exports nothing.

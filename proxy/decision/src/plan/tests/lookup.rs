@@ -2,8 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::*;
 use isthmus_model::view::{Coverage, Lookup, LookupKey, Site, View};
+
+use super::*;
 
 fn view(coverage: Coverage) -> View {
     let site = Site {
