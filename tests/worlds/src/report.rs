@@ -35,7 +35,7 @@ impl Trial {
         Self { isthmus: score_of_isthmus(&world, &arrivals, switched_off), no_mesh, world }
     }
 
-    /// The points that the worst region loses; `None` if no region has enough pages.
+    /// The points that the worst region loses; `None` if no region has enough calls.
     fn harm(&self) -> Option<f64> {
         self.isthmus.harm(&self.no_mesh).map(|(_, points)| points)
     }

@@ -3,8 +3,8 @@
 use crate::run::{Outcome, PageStart};
 use crate::world::World;
 
-/// The fewest pages from which a region's harm is known.
-pub(crate) const PAGES_MIN: u32 = 500;
+/// The fewest calls from which a region's harm is known.
+pub(crate) const CALLS_MIN: u32 = 500;
 /// A page is quick if it takes at most this many times its usual time, plus the way to the nearest healthy region.
 const QUICK_RATIO: f64 = 3.0;
 
@@ -23,6 +23,8 @@ impl Measure {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RegionScore {
     pub(crate) pages: u32,
+    /// The calls of these pages, without retries.
+    calls: u32,
     good: u32,
     quick: u32,
     /// The pages that another region has answered.
@@ -68,6 +70,7 @@ impl Score {
             let home = world.loads[start.load].region;
             let region = &mut regions[home];
             region.pages += 1;
+            region.calls += world.loads[start.load].steps as u32;
             region.good += u32::from(result.is_good);
             region.quick += u32::from(result.is_good && f64::from(result.seconds) <= quick_limits[start.load]);
             region.abroad += u32::from(result.answered_by.is_some_and(|by| usize::from(by) != home));
@@ -80,6 +83,7 @@ impl Score {
         let sum = |part: fn(&RegionScore) -> u32| self.0.iter().map(part).sum();
         RegionScore {
             pages: sum(|region| region.pages),
+            calls: sum(|region| region.calls),
             good: sum(|region| region.good),
             quick: sum(|region| region.quick),
             abroad: sum(|region| region.abroad),
@@ -93,9 +97,9 @@ impl Score {
     }
 
     /// Returns the region that is furthest below `no_mesh`, with its points of good pages. `None` if no region has
-    /// enough pages.
+    /// enough calls.
     pub(crate) fn harm(&self, no_mesh: &Self) -> Option<(usize, f64)> {
-        let regions = self.0.iter().zip(&no_mesh.0).enumerate().filter(|(_, (own, _))| own.pages >= PAGES_MIN);
+        let regions = self.0.iter().zip(&no_mesh.0).enumerate().filter(|(_, (own, _))| own.calls >= CALLS_MIN);
         let harms =
             regions.map(|(region, (own, other))| (region, (other.percent_good() - own.percent_good()).max(0.0)));
         harms.max_by(|(_, one), (_, other)| one.total_cmp(other))
@@ -119,11 +123,16 @@ mod tests {
     use super::*;
 
     fn score(regions: &[[u32; 2]]) -> Score {
-        Score(regions.iter().map(|&[pages, good]| RegionScore { pages, good, quick: good / 2, abroad: 0 }).collect())
+        Score(
+            regions
+                .iter()
+                .map(|&[pages, good]| RegionScore { pages, calls: pages, good, quick: good / 2, abroad: 0 })
+                .collect(),
+        )
     }
 
     #[test]
-    fn harm_is_that_of_the_worst_region_with_enough_pages() {
+    fn harm_is_that_of_the_worst_region_with_enough_calls() {
         let no_mesh = score(&[[1_000, 0], [500, 500], [499, 499]]);
         assert_eq!(score(&[[1_000, 900], [500, 450], [499, 0]]).harm(&no_mesh), Some((1, 10.0)));
         assert_eq!(no_mesh.harm(&no_mesh).map(|(_, points)| points), Some(0.0));

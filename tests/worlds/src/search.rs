@@ -3,12 +3,15 @@
 //! The search moves a part of one region's calls to another region, and keeps the move if it helps. It begins with
 //! whole regions, and halves the part down to a sixteenth. It may miss the best split, and so overstate the gain.
 
+use std::collections::BTreeSet;
+
 use crate::run::{PageStart, Split, Way, run};
-use crate::score::{Measure, Score};
+use crate::score::{CALLS_MIN, Measure, RegionScore, Score};
 use crate::world::World;
 
-/// The loss of a region that still counts as none, in points. Any moved call may lengthen a queue by chance.
-const HARM_TOLERATED: f64 = 0.5;
+/// The loss of a region that still counts as none, as a part of its pages, or of [`CALLS_MIN`] if it has fewer. Any
+/// moved call may lengthen a queue by chance.
+const HARM_TOLERATED: f64 = 0.005;
 /// The least win of a move, as a part of all pages. A region that loses less without a mesh moves nothing.
 const WIN_MIN: f64 = 0.002;
 
@@ -22,9 +25,7 @@ struct Search<'a> {
 
 /// Returns the best split that was found for each measure, with its score.
 pub(crate) fn best_splits(world: &World, arrivals: &[PageStart], no_mesh: &Score) -> [(Split, Score); 2] {
-    // The event is at one service of a chain. Without one, the first service has the most to win.
-    let service = world.faults.first().map_or(0, |fault| fault.service);
-    let none = Split::none(service, world.regions.len());
+    let none = Split::none(world.services.len(), world.regions.len());
     let mut search = Search { world, arrivals, no_mesh, known: vec![(none, no_mesh.clone())] };
 
     Measure::ALL.into_iter().for_each(|measure| search.descend(measure));
@@ -39,24 +40,30 @@ impl Search<'_> {
     }
 
     fn is_harmless(&self, score: &Score) -> bool {
-        score
-            .0
-            .iter()
-            .zip(&self.no_mesh.0)
-            .all(|(own, other)| own.percent_good() >= other.percent_good() - HARM_TOLERATED)
+        let is_unharmed = |(own, other): (&RegionScore, &RegionScore)| {
+            let lost = other.count(Measure::Good).saturating_sub(own.count(Measure::Good));
+            f64::from(lost) <= HARM_TOLERATED * f64::from(own.pages.max(CALLS_MIN))
+        };
+        score.0.iter().zip(&self.no_mesh.0).all(is_unharmed)
     }
 
     fn descend(&mut self, measure: Measure) {
+        // Calls move at the services that faults strike. Without one, the first service has the most to win.
+        let mut services: BTreeSet<usize> = self.world.faults.iter().map(|fault| fault.service).collect();
+        services.extend(services.is_empty().then_some(0));
+
         let parts = std::iter::successors(Some(Split::WHOLE), |part| Some(part / 2)).take_while(|part| *part >= 2);
         for part in parts {
-            for origin in 0..self.world.regions.len() {
-                while self.improves(origin, part, measure) {}
+            for service in &services {
+                for origin in 0..self.world.regions.len() {
+                    while self.improves(*service, origin, part, measure) {}
+                }
             }
         }
     }
 
-    /// Tries each move of `part` of the calls of `origin`. Returns whether one has helped.
-    fn improves(&mut self, origin: usize, part: u8, measure: Measure) -> bool {
+    /// Tries each move of `part` of the calls from `origin` to `service`. Returns whether one has helped.
+    fn improves(&mut self, service: usize, origin: usize, part: u8, measure: Measure) -> bool {
         let (split, before) = self.best(measure).clone();
         let own = before.0[origin];
         if f64::from(own.pages - own.count(measure)) < WIN_MIN * f64::from(before.total().pages) {
@@ -64,11 +71,11 @@ impl Search<'_> {
         }
 
         let regions = 0..self.world.regions.len();
-        for from in regions.clone().filter(|from| split.parts[origin][*from] >= part) {
+        for from in regions.clone().filter(|from| split.parts[service][origin][*from] >= part) {
             for to in regions.clone().filter(|to| *to != from) {
                 let mut moved = split.clone();
-                moved.parts[origin][from] -= part;
-                moved.parts[origin][to] += part;
+                moved.parts[service][origin][from] -= part;
+                moved.parts[service][origin][to] += part;
                 self.evaluate(moved);
             }
         }
@@ -107,10 +114,10 @@ mod tests {
 
     #[test]
     fn dead_region_moves_as_many_calls_as_its_neighbour_can_take() {
-        assert_eq!(best_for_dead_region(1.5).0.parts, [[0, 32], [0, 32]]);
+        assert_eq!(best_for_dead_region(1.5).0.parts[0], [[0, 32], [0, 32]]);
 
         let (split, score) = best_for_dead_region(0.5);
-        assert!((12..=18).contains(&split.parts[0][1]), "{split:?}");
+        assert!((12..=18).contains(&split.parts[0][0][1]), "{split:?}");
         assert!(score.0[1].percent_good() >= 99.5, "{score:?}");
     }
 }

@@ -2,7 +2,8 @@
 //! ten points of each.
 //!
 //! The figures of `brownout` and `overload` are those of the benchmarks with these names. The other shapes ran in
-//! network namespaces, with a sidecar for each caller and instance. A change of the decisions needs new measurements.
+//! network namespaces, with a sidecar for each caller and instance. Those of the survivor and of the streams vary
+//! between runs, and are means of five and four. A change of the decisions needs new measurements.
 
 pub(crate) mod sketch;
 
@@ -190,9 +191,9 @@ fn poison() -> [Shape; 2] {
 fn survivor() -> [Shape; 3] {
     let sheds = Some(Shedding { calls_max: 8, status: 503 });
     [
-        ("patient callers", 4.4, 30.0, None, [81.9, 82.3]),
-        ("the application sheds", 4.4, 5.0, sheds, [67.9, 62.8]),
-        ("a large region", 12.0, 3.0, None, [16.9, 100.0]),
+        ("patient callers", 4.4, 30.0, None, [65.8, 64.7]),
+        ("the application sheds", 4.4, 5.0, sheds, [70.4, 68.3]),
+        ("a large region", 12.0, 3.0, None, [19.4, 99.4]),
     ]
     .map(|(name, lost_rate, patience, shedding, [moved, own])| {
         let mut sketch = Sketch::new(&[0.04], 0.4, 0.3);
@@ -220,7 +221,7 @@ fn token_streams() -> [Shape; 2] {
     };
 
     let slow = sketch(6, 1.2);
-    let slow_figures = [mesh(0, Counted::Good, 4.1), mesh(1, Counted::Good, 0.0), direct(0, 81.3), direct(1, 100.0)];
+    let slow_figures = [mesh(0, Counted::Good, 4.3), mesh(1, Counted::Good, 0.0), direct(0, 79.8), direct(1, 100.0)];
     let mut breaks = sketch(10_000, 0.01);
     breaks.fault(1, Effect::Fail(1.0, Failure::Reset), 20.0);
     [
@@ -228,7 +229,7 @@ fn token_streams() -> [Shape; 2] {
         Shape::new(
             "streams, the other region breaks them",
             breaks.measured(70.0..110.0),
-            [mesh(0, Counted::Good, 57.4), direct(0, 79.9)],
+            [mesh(0, Counted::Good, 58.6), direct(0, 80.8)],
         ),
     ]
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{HARM_LIMIT, Trial, in_parallel};
 use crate::run::draw_arrivals;
-use crate::score::{Measure, PAGES_MIN};
+use crate::score::{CALLS_MIN, Measure};
 use crate::search::best_splits;
 use crate::world::REGION_NAMES;
 
@@ -16,7 +16,7 @@ fn percent(part: usize, whole: usize) -> f64 {
 }
 
 /// Groups `items` by the first event of their worlds.
-fn by_event<'a, T>(trials: &'a [Trial], items: impl IntoIterator<Item = T>) -> BTreeMap<&'a str, Vec<T>> {
+fn by_event<T>(trials: &[Trial], items: impl IntoIterator<Item = T>) -> BTreeMap<&'static str, Vec<T>> {
     let mut groups: BTreeMap<_, Vec<T>> = BTreeMap::new();
     for (trial, item) in trials.iter().zip(items) {
         groups.entry(trial.world.event_name()).or_default().push(item);
@@ -29,7 +29,7 @@ pub(crate) fn print_harm(trials: &[Trial], worst: usize) {
     let harms: Vec<f64> = trials.iter().filter_map(Trial::harm).collect();
     let pages: u64 = trials.iter().map(|trial| u64::from(trial.isthmus.total().pages)).sum();
     println!(
-        "{} worlds with {pages} pages. {} have a region with {PAGES_MIN} pages or more.\n",
+        "{} worlds with {pages} pages. {} have a region with {CALLS_MIN} calls or more.\n",
         trials.len(),
         harms.len()
     );

@@ -73,15 +73,14 @@ fn incident_words(world: &World, outcome: &Outcome, from: f64, step: f64) -> Str
 
 fn split_words(split: &Split) -> String {
     let mut moves = Vec::new();
-    for (from, parts) in split.parts.iter().enumerate() {
-        for (to, part) in parts.iter().enumerate().filter(|(to, part)| *to != from && **part > 0) {
-            let percent = 100.0 * f64::from(*part) / f64::from(Split::WHOLE);
-            moves.push(format!("{percent:.0} % from {} to {}", REGION_NAMES[from], REGION_NAMES[to]));
+    for (service, regions) in split.parts.iter().enumerate() {
+        for (from, parts) in regions.iter().enumerate() {
+            for (to, part) in parts.iter().enumerate().filter(|(to, part)| *to != from && **part > 0) {
+                let percent = 100.0 * f64::from(*part) / f64::from(Split::WHOLE);
+                let [from, to] = [from, to].map(|region| REGION_NAMES[region]);
+                moves.push(format!("{percent:.0} % of service {} from {from} to {to}", service + 1));
+            }
         }
     }
-    if moves.is_empty() {
-        "moves nothing".to_owned()
-    } else {
-        format!("of service {} moves {}", split.service + 1, moves.join(", "))
-    }
+    if moves.is_empty() { "moves nothing".to_owned() } else { format!("moves {}", moves.join(", ")) }
 }

@@ -105,13 +105,13 @@ impl Run<'_> {
 
     /// Sends a new call on its way.
     pub(super) fn dispatch(&mut self, call: Id<Call>) {
-        if self.reuse_connection(call) {
+        let region = self.region_for(call);
+        if self.reuse_connection(call, region) {
             return;
         }
-        if self.has_mesh() {
-            self.call_through_proxy(call);
-        } else {
-            self.call_directly(call);
+        match region {
+            Some(region) => self.call_directly(call, region),
+            None => self.call_through_proxy(call),
         }
     }
 

@@ -286,11 +286,10 @@ impl Run<'_> {
             self.clients[client].idle_connections.clear();
         }
 
-        let is_inside = |request: &Request| request.route.instance == Some(number) && request.stage != Stage::Outside;
-        for id in self.requests.find_all(is_inside) {
+        for id in self.requests.find_all(|request| request.route.instance == Some(number)) {
             if self.instances[number].is_silent {
                 self.lose_request(id);
-            } else if self.requests.get(id).is_some() {
+            } else if self.requests.get(id).is_some_and(|request| request.stage != Stage::Outside) {
                 self.end_request(id, Reply::Broken);
             }
         }

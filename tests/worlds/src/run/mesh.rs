@@ -22,7 +22,7 @@ pub(super) use receiving::Reception;
 use sessions::Sessions;
 use views::{Gateway, PORT};
 
-use super::{Call, Event, Id, Incident, Run};
+use super::{Call, Event, Id, Incident, Request, Run};
 use crate::dice::Dice;
 use crate::world::{REGION_NAMES, World};
 
@@ -42,6 +42,8 @@ pub(super) enum MeshEvent {
     Tick(usize),
     /// A limiter may have verdicts for the requests that wait.
     Verdicts(usize),
+    /// A proxy's connection to a silent machine has not opened in time.
+    ConnectTimeout(Id<Request>),
     /// A proxy exchanges the results of its comparison.
     Exchange(usize),
     /// A gateway probes an instance.
@@ -146,6 +148,7 @@ impl Run<'_> {
             MeshEvent::RaceWon(call, attempt) => self.end_race(call, attempt),
             MeshEvent::Tick(guard) => self.tick(guard),
             MeshEvent::Verdicts(guard) => self.deliver_verdicts(guard),
+            MeshEvent::ConnectTimeout(request) => self.give_up_connecting(request),
             MeshEvent::Exchange(proxy) => self.exchange_results(proxy),
             MeshEvent::Probe(instance) => self.probe(instance),
             MeshEvent::Report(from, to) => self.receive_report(from, to),
@@ -165,7 +168,7 @@ impl Run<'_> {
                     self.mesh.proxies[proxy].balancer.record(&mut choice, Observation::SessionUnused, now);
                 }
                 // No world has a standby, and nothing reads a log.
-                BalancerEffect::Readmitted(_)
+                BalancerEffect::Readmitted { .. }
                 | BalancerEffect::ClusterSkipped(..)
                 | BalancerEffect::Notice(_)
                 | BalancerEffect::ProbeOutage(_)

@@ -18,10 +18,11 @@ impl Run<'_> {
         self.world.services[self.clients[self.calls[call].client].service].pool
     }
 
-    /// Sends a query over the connection that has been idle for longest. Returns whether there was one.
-    pub(super) fn reuse_connection(&mut self, call: Id<Call>) -> bool {
+    /// Sends a query over the connection that has been idle for longest, among those to `region` if the call has one.
+    /// Returns whether there was such a connection.
+    pub(super) fn reuse_connection(&mut self, call: Id<Call>, region: Option<usize>) -> bool {
         let Some(pool) = self.pool_of(call) else { return false };
-        while let Some(connection) = self.clients[self.calls[call].client].idle_connections.pop_front() {
+        while let Some(connection) = self.take_idle_connection(call, region) {
             let instance = connection.route.instance.map(|instance| &self.instances[instance]);
             let is_open = instance.is_some_and(|instance| instance.keeps_connection(connection.process));
             if is_open && self.now < connection.opened_at + pool.lifetime {
@@ -30,6 +31,11 @@ impl Run<'_> {
             }
         }
         false
+    }
+
+    fn take_idle_connection(&mut self, call: Id<Call>, region: Option<usize>) -> Option<Connection> {
+        let idle = &mut self.clients[self.calls[call].client].idle_connections;
+        idle.remove(idle.iter().position(|connection| region.is_none_or(|region| region == connection.route.region))?)
     }
 
     pub(super) fn use_new_connection(&mut self, call: Id<Call>, route: Route) {

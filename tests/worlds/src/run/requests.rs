@@ -297,10 +297,11 @@ impl Run<'_> {
 
     fn send_reply(&mut self, id: Id<Request>, reply: Reply) {
         let request = &self.requests[id];
-        if request.route.instance.is_some_and(|instance| self.instances[instance].is_silent) {
-            return;
+        // Only a refusal can come for a silent instance, and it arrives unless the instance's own sidecar has made it.
+        let has_sidecar = self.world.regions[request.route.region].servers_have_sidecars;
+        if !has_sidecar || request.route.instance.is_none_or(|instance| !self.instances[instance].is_silent) {
+            self.schedule.add(self.now + request.route.delay, Event::Reply(request.call, id, reply));
         }
-        self.schedule.add(self.now + request.route.delay, Event::Reply(request.call, id, reply));
         self.proxy_sees_reply(id, reply);
     }
 
@@ -329,9 +330,15 @@ impl Run<'_> {
 
     /// Takes a request out of an instance that has lost power. No reply tells its caller or its proxy.
     pub(super) fn lose_request(&mut self, id: Id<Request>) {
-        let Some(request) = self.requests.remove(id) else { return };
-        let Request { call, route, stage, .. } = request;
+        let Some(&Request { call, route, stage, .. }) = self.requests.get(id) else { return };
+        if stage == Stage::Outside {
+            if self.calls.get(call).is_some_and(|waiting| waiting.request == Some(id)) {
+                self.proxy_loses_peer(call);
+            }
+            return;
+        }
 
+        let Some(request) = self.requests.remove(id) else { return };
         // The new ID keeps the instance's timers from finding it.
         let lost = self.requests.insert(Request { stage: Stage::Outside, ..request });
         match self.calls.get_mut(call).filter(|waiting| waiting.request == Some(id)) {

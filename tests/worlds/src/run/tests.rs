@@ -5,7 +5,7 @@ use isthmus_decision::switches::{Switch, without};
 use super::*;
 use crate::score::Score;
 use crate::shapes::sketch::{Sketch, queueing};
-use crate::world::{Deployment, Effect, Failure, Form, Service};
+use crate::world::{Deployment, Effect, Failure, Form, Pool, Service};
 
 fn percent_good(world: &World, way: Way<'_>) -> f64 {
     let arrivals = draw_arrivals(world);
@@ -75,6 +75,23 @@ fn isthmus_fails_over_at_the_service_of_a_chain_that_has_died() {
     sketch.fault(0, Effect::Die, 5.0).service = 1;
     let world = sketch.measured(6.0..20.0);
     assert_eq!([Way::NoMesh, Way::Isthmus].map(|way| percent_good(&world, way)), [0.0, 100.0]);
+}
+
+#[test]
+fn new_connections_leave_a_database_that_has_lost_power() {
+    let mut sketch = Sketch::new(&[0.01], 0.01, 0.0);
+    sketch.0.services[0].pool = Some(Pool { idle_max: 2, lifetime: f64::INFINITY });
+    sketch.0.regions[0].servers_have_sidecars = false;
+    sketch.load(0, 5.0, 10.0);
+    sketch.fault(0, Effect::LosePower, 5.0);
+    let world = sketch.measured(15.0..60.0);
+
+    let mut abroad = Split::none(1, 2);
+    abroad.parts[0][0].reverse();
+    assert_eq!(
+        [Way::NoMesh, Way::Isthmus, Way::Split(&abroad)].map(|way| percent_good(&world, way)),
+        [0.0, 100.0, 100.0]
+    );
 }
 
 #[test]

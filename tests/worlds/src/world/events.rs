@@ -4,19 +4,19 @@ use std::ops::Range;
 
 use http::Method;
 
-use super::generate::{Demand, KIND_NAMES};
+use super::generate::{Habits, KIND_NAMES};
 use super::{Effect, Failure, Fault, Form, Kind, Load, Spacing, World};
 use crate::dice::Dice;
 
 impl World {
-    pub(super) fn draw_events(&mut self, dice: &mut Dice, demand: &Demand) {
+    pub(super) fn draw_events(&mut self, dice: &mut Dice, habits: &[Habits]) {
         let Range { start, end } = self.measured;
         let count = dice.one_of(&[0, 1, 1, 1, 1, 1, 2, 2]);
         for number in 0..count {
             let at = if number == 0 { start } else { dice.between(start, f64::midpoint(start, end)) };
             match dice.below(20) {
                 0..9 => self.draw_instance_fault(dice, at),
-                9..13 => self.draw_path_fault(dice, at, demand),
+                9..13 => self.draw_path_fault(dice, at, habits),
                 13..15 => self.draw_dependency_fault(dice, at),
                 15..17 => self.draw_scaling(dice, at),
                 _ => self.draw_spike(dice, at),
@@ -55,7 +55,7 @@ impl World {
     }
 
     /// Adds a further path, which fails, hangs or crashes its instance.
-    fn draw_path_fault(&mut self, dice: &mut Dice, at: f64, demand: &Demand) {
+    fn draw_path_fault(&mut self, dice: &mut Dice, at: f64, habits: &[Habits]) {
         let [.., name] = KIND_NAMES;
         let method = if dice.chance(0.6) { Method::GET } else { Method::POST };
         let added = Kind::new(method, name, Form::Unary, self.kinds[0].median, self.kinds[0].sigma);
@@ -78,8 +78,14 @@ impl World {
         let crash_rate = dice.magnitude(1.0 / 120.0, 0.2);
         let job_steps = dice.chance(0.3).then(|| dice.count(5, 50));
         for region in (0..self.regions.len()).filter(|region| senders.is_none_or(|own| own == *region)) {
-            let call_rate = share * demand.rates[region];
-            let usual = demand.habits[region].load(self, region, kind, call_rate);
+            // The path takes its calls from the first kind, so that it makes no instance busier.
+            let Some(first) = self.loads.iter_mut().find(|load| load.region == region) else { continue };
+            let call_rate = share * first.rate * first.steps as f64;
+            if !matches!(effect, Effect::Crash(_)) {
+                first.rate *= 1.0 - share;
+            }
+
+            let usual = habits[region].load(self, region, kind, call_rate);
             let single = Load { spacing: Spacing::Random, steps: 1, deadline: f64::INFINITY, ..usual.clone() };
             self.loads.push(match (effect, job_steps) {
                 (Effect::Crash(_), _) => Load { rate: crash_rate, during: at..self.measured.end, ..single },

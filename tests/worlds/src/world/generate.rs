@@ -69,13 +69,6 @@ impl Habits {
     }
 }
 
-/// The usual demand of a world.
-pub(super) struct Demand {
-    /// The calls per second, and the habits of the callers, in each region.
-    pub(super) rates: Vec<f64>,
-    pub(super) habits: Vec<Habits>,
-}
-
 impl World {
     pub(crate) fn draw(seed: u64) -> Self {
         let regions = draw_regions(&mut Dice::new(seed, "regions"));
@@ -95,14 +88,14 @@ impl World {
 
         let rates = world.size(&mut Dice::new(seed, "load"), &shares);
         world.set_duration(&rates);
-        let demand = Demand { habits: draw_habits(&mut Dice::new(seed, "callers"), rates.len()), rates };
-        for (region, (rate, habits)) in demand.rates.iter().zip(&demand.habits).enumerate() {
+        let habits = draw_habits(&mut Dice::new(seed, "callers"), rates.len());
+        for (region, (rate, habits)) in rates.iter().zip(&habits).enumerate() {
             for (kind, share) in shares.iter().enumerate() {
                 world.loads.push(habits.load(&world, region, kind, rate * share));
             }
         }
 
-        world.draw_events(&mut Dice::new(seed, "events"), &demand);
+        world.draw_events(&mut Dice::new(seed, "events"), &habits);
         world
     }
 
@@ -134,9 +127,9 @@ impl World {
         let time = self.time_in_worker(0, shares);
         let workers = (rate * time / at_work_max).floor().max(1.0);
         if rate * time >= at_work_max || !may_idle {
-            rate = (workers * at_work_max / time).clamp(RATE_MIN, RATE_MAX);
+            rate = (workers * at_work_max / time).min(RATE_MAX);
         }
-        let rates: Vec<f64> = at_work.iter().map(|own| (rate * own / at_work_max).max(RATE_MIN)).collect();
+        let rates: Vec<f64> = at_work.iter().map(|own| rate * own / at_work_max).collect();
 
         for service in 0..self.services.len() {
             let time = self.time_in_worker(service, shares);

@@ -3,6 +3,9 @@ use std::collections::BTreeSet;
 use super::generate::{PATIENCE_MAX, RATE_MAX, RATE_MIN, TIME_MAX, TIME_MIN};
 use super::*;
 
+/// The name of a part, and whether a world has it.
+type Part = (&'static str, fn(&World) -> bool);
+
 fn worlds() -> Vec<World> {
     (0..1_000).map(World::draw).collect()
 }
@@ -24,7 +27,7 @@ fn each_part_is_in_at_least_ten_of_a_thousand_worlds() {
         usual.map(|load| load.rate * load.steps as f64).sum()
     }
 
-    let parts: &[(&str, fn(&World) -> bool)] = &[
+    let parts: &[Part] = &[
         ("two regions", |world| world.regions.len() == 2),
         ("four regions", |world| world.regions.len() == 4),
         ("near regions", |world| world.round_trips[0][1] < 0.003),
@@ -89,7 +92,12 @@ fn each_part_is_in_at_least_ten_of_a_thousand_worlds() {
 }
 
 #[test]
-fn most_worlds_are_between_a_tenth_and_nine_tenths_busy() {
-    let in_range = worlds().iter().filter(|world| (0.1..=0.9).contains(&world.busy_share(0))).count();
-    assert!(in_range >= 800, "{in_range}");
+fn no_region_is_more_than_nine_tenths_busy_and_few_are_idle() {
+    let of_regions =
+        |world: &World| (0..world.regions.len()).map(|region| world.busy_share(region)).collect::<Vec<_>>();
+    let busy: Vec<f64> = worlds().iter().flat_map(of_regions).collect();
+    assert_eq!(busy.iter().find(|share| **share > 0.9), None);
+
+    let idle = busy.iter().filter(|share| **share < 0.1).count();
+    assert!(5 * idle < busy.len(), "{idle} of {}", busy.len());
 }

@@ -98,7 +98,7 @@ impl World {
     pub(super) fn busy_share(&self, region: usize) -> f64 {
         let Deployment { instances, workers, shares_speed, .. } = self.services[0].deployments[region];
         let held = if shares_speed { self.services[0].work_share } else { 1.0 };
-        let usual = self.loads.iter().filter(|load| load.region == region && !load.is_spike);
+        let usual = self.loads.iter().filter(|load| load.region == region && load.during.start == 0.0);
         let at_work: f64 = usual.map(|load| load.rate * load.steps as f64 * self.kinds[load.kind].mean_work()).sum();
         held * at_work / (instances * workers) as f64
     }

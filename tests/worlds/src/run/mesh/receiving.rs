@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use isthmus_decision::balancer::RequestRank;
 use isthmus_decision::call_kind::CallKind;
-use isthmus_decision::overload::{Admission, AdmissionTicket, Arrival, ClientKey, Ending, Limiter, WaiterId};
+use isthmus_decision::overload::{
+    Admission, AdmissionTicket, Arrival, ClientKey, Ending, Limiter, WaiterId, instances_asked_max,
+};
 
 use super::MeshEvent;
 use super::views::{PORT, instance_at};
@@ -13,8 +15,9 @@ use crate::run::{Id, Incident, Run};
 
 /// The interval at which a busy limiter's time advances.
 const TICK: f64 = 0.025;
-/// The most overloaded instances that a gateway asks to take one request.
-const INSTANCES_ASKED_MAX: usize = 3;
+/// The time in which a proxy gives up on a connection to an application, and the same for a call of another cluster.
+const CONNECT_TIMEOUT: f64 = 2.5;
+const LANDING_CONNECT_TIMEOUT: f64 = 0.5;
 
 /// The proxy that protects an instance from a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +35,8 @@ pub(super) struct Guard {
     limiter: Limiter,
     waiters: BTreeMap<WaiterId, Id<Request>>,
     is_ticking: bool,
+    /// The connections that the proxy keeps for further requests.
+    idle_connections: usize,
 }
 
 /// A request's state at the proxy in front of its instance.
@@ -42,6 +47,7 @@ pub(in crate::run) struct Reception {
     /// The further instances that a gateway may ask, last first.
     others: Vec<usize>,
     refusals: usize,
+    connect_timeout: f64,
     /// The request's place, with the guard that has given it.
     place: Option<(usize, Place)>,
 }
@@ -53,7 +59,15 @@ enum Place {
 
 impl Reception {
     pub(super) fn new(receiver: Receiver, rank: RequestRank, client: u64) -> Self {
-        Self { receiver, rank, client: ClientKey(client), others: Vec::new(), refusals: 0, place: None }
+        Self {
+            receiver,
+            rank,
+            client: ClientKey(client),
+            others: Vec::new(),
+            refusals: 0,
+            connect_timeout: CONNECT_TIMEOUT,
+            place: None,
+        }
     }
 }
 
@@ -75,6 +89,7 @@ impl Run<'_> {
         let first = self.mesh.dice.below(others.len());
         others.rotate_left(first);
         self.reception(id).others = others;
+        self.reception(id).connect_timeout = LANDING_CONNECT_TIMEOUT;
         self.try_next_instance(id);
     }
 
@@ -82,7 +97,7 @@ impl Run<'_> {
     pub(in crate::run) fn try_next_instance(&mut self, id: Id<Request>) {
         self.release_place(id, Ending::Inconclusive);
         let reception = self.reception(id);
-        match reception.others.pop().filter(|_| reception.refusals < INSTANCES_ASKED_MAX) {
+        match reception.others.pop().filter(|_| reception.refusals < instances_asked_max()) {
             Some(next) => {
                 self.requests[id].route.instance = Some(next);
                 self.ask_limiter(id);
@@ -99,8 +114,11 @@ impl Run<'_> {
         let kind = &self.world.kinds[request.kind];
         let opens_connection = request.opens_connection;
         let Reception { receiver, rank, client, .. } = *self.reception(id);
-        if opens_connection || (receiver == Receiver::OwnSidecar && self.instances[instance].is_silent) {
-            return self.enter_application(id);
+        if receiver == Receiver::OwnSidecar && self.instances[instance].is_silent {
+            return;
+        }
+        if opens_connection {
+            return self.connect(id);
         }
 
         let number = *self.mesh.guard_of.entry((receiver, instance)).or_insert_with(|| {
@@ -119,7 +137,7 @@ impl Run<'_> {
         match guard.limiter.admit(arrival, self.now) {
             Admission::Admitted(ticket) => {
                 self.reception(id).place = Some((number, Place::Admitted(ticket)));
-                self.enter_application(id);
+                self.pass_on(id, number);
             }
             Admission::Queued(waiter) => {
                 guard.waiters.insert(waiter, id);
@@ -132,6 +150,32 @@ impl Run<'_> {
             }
         }
         self.wake_if_busy(number);
+    }
+
+    /// Sends an admitted request to its application. A kept connection to a silent machine swallows it.
+    fn pass_on(&mut self, id: Id<Request>, guard: usize) {
+        let idle_connections = &mut self.mesh.guards[guard].idle_connections;
+        if *idle_connections == 0 {
+            return self.connect(id);
+        }
+        *idle_connections -= 1;
+        self.enter_application(id);
+    }
+
+    fn connect(&mut self, id: Id<Request>) {
+        let is_silent = self.instances[self.requests[id].instance()].is_silent;
+        let reception = self.reception(id);
+        if is_silent && reception.receiver != Receiver::OwnSidecar {
+            let timeout = reception.connect_timeout;
+            return self.mesh_event(timeout, MeshEvent::ConnectTimeout(id));
+        }
+        self.enter_application(id);
+    }
+
+    pub(super) fn give_up_connecting(&mut self, id: Id<Request>) {
+        if self.requests.get(id).is_some() {
+            self.try_next_instance(id);
+        }
     }
 
     /// Has a limiter's verdicts delivered by the next event. Delivering them here would enter the application while it
@@ -163,7 +207,7 @@ impl Run<'_> {
             let is_admitted = ticket.is_some();
             self.reception(id).place = ticket.map(|ticket| (number, Place::Admitted(ticket)));
             if is_admitted {
-                self.enter_application(id);
+                self.pass_on(id, number);
             } else {
                 self.note(self.requests[id].route.region, Incident::Refusal);
                 self.end_request(id, Reply::Busy);
@@ -187,6 +231,7 @@ impl Run<'_> {
             return;
         };
         let guard = &mut self.mesh.guards[number];
+        guard.idle_connections += usize::from(ending == Ending::Answered);
         match place {
             Place::Admitted(ticket) => guard.limiter.finish(&ticket, ending, self.now),
             Place::Waiting(waiter) => {
