@@ -45,7 +45,7 @@ pub use plans::REMOTE_SIDECARS_MAX;
 use plans::{CachedPlan, PlanKey};
 use rank::RegularParts;
 pub use rank::RequestRank;
-pub use record::Observation;
+pub use record::AttemptObservation;
 pub use stall::{SessionRace, StallAction, StalledAttempt};
 
 use crate::call_kind::CallKind;

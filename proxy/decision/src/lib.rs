@@ -7,11 +7,12 @@
 //! | [`LoadBalancer::record`](balancer::LoadBalancer::record) | caller | the consequences of an attempt's progress and end |
 //! | [`Limiter::admit`](overload::Limiter::admit) | called | whether a request reaches its instance, waits, or is refused |
 //!
-//! Each module uses only those of earlier rows, except that `switches` names the mechanisms:
+//! Each module uses only those of earlier rows:
 //!
 //! | layer | contents |
 //! | --- | --- |
-//! | [`switches`], [`mechanisms`] | the table of which mechanism acts under which rule |
+//! | [`switches`] | the names of the mechanisms and heuristics |
+//! | [`mechanisms`] | the table of which mechanism acts under which rule |
 //! | [`plan`], [`progress`] | the clusters' shares of the calls; whether an instance hangs, or is only late |
 //! | [`call_kind`], [`comparison`], [`failback`], [`overload`] | similar calls; brownouts; the return of calls; admission |
 //! | [`outcome`] | the ways in which an attempt ends |

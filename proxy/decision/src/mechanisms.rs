@@ -5,57 +5,7 @@
 
 use isthmus_model::view::{Balancing, InstanceRule};
 
-use crate::switches::{self, switchable};
-
-switchable! {
-    /// A mechanism that decides where a call goes, or whether it waits.
-    Mechanism {
-        /// A cluster below 71 % of its instances spills calls within its priority.
-        Spill,
-        /// A mostly ejected cluster gets calls, if no other has room.
-        Panic,
-        /// Calls return to a nearer cluster gradually.
-        GradualFailback,
-        /// Calls leave a cluster that does clearly worse than another.
-        Comparison,
-        /// A lower priority gets calls only by a decision.
-        Standby,
-        /// An instance that completes no calls opens the standby.
-        HangReports,
-        /// An instance that cannot be reached is ejected.
-        ConnectEjection,
-        /// Errors eject up to half of a cluster, and move no call out of it.
-        EjectionWithinCluster,
-        /// Errors eject up to `maxEjectionPercent` of all instances.
-        EjectionByShare,
-        /// Errors eject only an instance that fails every call.
-        EjectionOfDead,
-        /// An instance is ejected if another answers the calls that hang there.
-        HangProbe,
-        /// The call's key selects the instance.
-        Affinity,
-        /// The less loaded of two random instances gets the call.
-        LeastLoad,
-        /// A new instance gets few calls at first.
-        SlowStart,
-        /// An instance that fails or declines calls gets fewer.
-        ErrorWeighting,
-        /// A call that reached no application goes to another instance.
-        Retry,
-        /// A call that was sent is repeated once, if that is harmless.
-        Redelivery,
-        /// A stalled call also tries another session.
-        Hedge,
-        /// Retries are limited to a share of the calls.
-        RetryBudget,
-        /// An overloaded instance gets only the calls that it can answer in time.
-        OverloadLimit,
-        /// An overloaded instance serves its regular calls before moved ones.
-        Ranking,
-        /// A call that an overloaded instance refuses tries two others.
-        Reroute,
-    }
-}
+pub use crate::switches::Mechanism;
 
 impl Mechanism {
     /// Returns the mechanism's row of the table: an `x` for each rule under which it acts.
@@ -102,14 +52,6 @@ impl Mechanism {
         };
         let instance_column = if balancing.instances == InstanceRule::LeastLoad { 8 } else { 9 };
         under_cluster_rule && row[instance_column] == b'x' && self.is_on()
-    }
-
-    /// Whether the mechanism is switched on, which it always is outside the simulation. A mechanism that acts wherever
-    /// its code is reached asks only this.
-    #[must_use]
-    #[inline]
-    pub fn is_on(self) -> bool {
-        switches::is_on(switches::Switch::Mechanism(self))
     }
 }
 

@@ -1,9 +1,7 @@
-//! Lets the simulation of random worlds switch a mechanism or a heuristic off, to measure what it is worth.
+//! Names each mechanism and heuristic, so that the simulation of random worlds can switch it off and measure its worth.
 //!
 //! No setting reaches these switches. Without the feature `switches`, which no released program has, they are constants.
 //! With it they belong to the thread, because a parameter would have to pass through every function of this crate.
-
-use crate::mechanisms::Mechanism;
 
 /// Declares an enum whose variants can be listed, each with its comment.
 macro_rules! switchable {
@@ -28,7 +26,66 @@ macro_rules! switchable {
         }
     };
 }
-pub(crate) use switchable;
+
+switchable! {
+    /// A mechanism that decides where a call goes, or whether it waits.
+    Mechanism {
+        /// A cluster below 71 % of its instances spills calls within its priority.
+        Spill,
+        /// A mostly ejected cluster gets calls, if no other has room.
+        Panic,
+        /// Calls return to a nearer cluster gradually.
+        GradualFailback,
+        /// Calls leave a cluster that does clearly worse than another.
+        Comparison,
+        /// A lower priority gets calls only by a decision.
+        Standby,
+        /// An instance that completes no calls opens the standby.
+        HangReports,
+        /// An instance that cannot be reached is ejected.
+        ConnectEjection,
+        /// Errors eject up to half of a cluster, and move no call out of it.
+        EjectionWithinCluster,
+        /// Errors eject up to `maxEjectionPercent` of all instances.
+        EjectionByShare,
+        /// Errors eject only an instance that fails every call.
+        EjectionOfDead,
+        /// An instance is ejected if another answers the calls that hang there.
+        HangProbe,
+        /// The call's key selects the instance.
+        Affinity,
+        /// The less loaded of two random instances gets the call.
+        LeastLoad,
+        /// A new instance gets few calls at first.
+        SlowStart,
+        /// An instance that fails or declines calls gets fewer.
+        ErrorWeighting,
+        /// A call that reached no application goes to another instance.
+        Retry,
+        /// A call that was sent is repeated once, if that is harmless.
+        Redelivery,
+        /// A stalled call also tries another session.
+        Hedge,
+        /// Retries are limited to a share of the calls.
+        RetryBudget,
+        /// An overloaded instance gets only the calls that it can answer in time.
+        OverloadLimit,
+        /// An overloaded instance serves its regular calls before moved ones.
+        Ranking,
+        /// A call that an overloaded instance refuses tries two others.
+        Reroute,
+    }
+}
+
+impl Mechanism {
+    /// Whether the mechanism is switched on, which it always is outside the simulation. A mechanism that acts wherever
+    /// its code is reached asks only this.
+    #[must_use]
+    #[inline]
+    pub fn is_on(self) -> bool {
+        is_on(Switch::Mechanism(self))
+    }
+}
 
 switchable! {
     /// A refinement within a mechanism, without which the mechanism still works.
@@ -214,7 +271,7 @@ pub use per_thread::without;
 mod per_thread {
     use std::cell::Cell;
 
-    use super::{Heuristic, Mechanism, Switch};
+    use crate::switches::{Heuristic, Mechanism, Switch};
 
     const _: () = assert!(Mechanism::ALL.len() + Heuristic::ALL.len() <= u128::BITS as usize);
 

@@ -15,7 +15,7 @@ use isthmus_model::rules::http::Retry;
 use isthmus_model::view::{Balancing, InstanceRule, Service};
 
 use super::rank::Ranking;
-use super::{Choice, LoadBalancer, Observation};
+use super::{AttemptObservation, Choice, LoadBalancer};
 use crate::call_kind::CallKind;
 use crate::endpoint::CountedTicket;
 use crate::failure::{AttemptFailure, Delivery};
@@ -216,7 +216,7 @@ impl LoadBalancer {
         now: Instant,
     ) {
         let AttemptFailure { delivery, ending, .. } = failure;
-        self.record(choice, Observation::Ended(ending), now);
+        self.record(choice, AttemptObservation::Ended(ending), now);
         self.record_failure_at_gate(call, choice, &failure, now);
 
         if ending == AttemptOutcome::ConnectFailed {

@@ -20,7 +20,7 @@ const DEADLINE_EXCEEDED: AttemptOutcome = AttemptOutcome::Grpc(4);
 
 /// An event of an attempt that says something about its destination.
 #[derive(Clone, Copy, Debug)]
-pub enum Observation {
+pub enum AttemptObservation {
     /// A response has begun, and has not failed so far. Its end follows.
     ResponseStarted,
     /// The attempt has ended.
@@ -51,28 +51,28 @@ pub enum Observation {
 
 impl LoadBalancer {
     /// Records an event of the attempt at `choice`. That may eject or readmit its destination.
-    pub fn record(&mut self, choice: &mut Choice, observation: Observation, now: Instant) {
+    pub fn record(&mut self, choice: &mut Choice, observation: AttemptObservation, now: Instant) {
         if choice.purpose == AttemptPurpose::DryRun {
             return;
         }
 
         match observation {
-            Observation::ResponseStarted => self.record_response_start(choice, now),
-            Observation::Ended(outcome) => self.record_end(choice, choice.waiting_since, outcome, now),
-            Observation::ClientLeft { since, outcome } => self.record_end(choice, since, outcome, now),
-            Observation::Opened => self.record_opened(choice, now),
-            Observation::FirstBytes { since, is_greeting } => {
+            AttemptObservation::ResponseStarted => self.record_response_start(choice, now),
+            AttemptObservation::Ended(outcome) => self.record_end(choice, choice.waiting_since, outcome, now),
+            AttemptObservation::ClientLeft { since, outcome } => self.record_end(choice, since, outcome, now),
+            AttemptObservation::Opened => self.record_opened(choice, now),
+            AttemptObservation::FirstBytes { since, is_greeting } => {
                 if is_greeting {
                     self.server_first_kinds |= CallKind::from_call(choice.candidate.policy.port, None).bit();
                 }
                 self.record_in_comparison(choice, since, CallOutcome::Answered(Some((now - since).as_secs_f64())), now);
                 self.record_success(choice, now);
             }
-            Observation::FurtherAnswer => self.record_progress(choice, now),
-            Observation::SilentEnd => {
+            AttemptObservation::FurtherAnswer => self.record_progress(choice, now),
+            AttemptObservation::SilentEnd => {
                 self.update_progress(choice, choice.endpoint(), now, |record, call, _| record.record_silent_end(call));
             }
-            Observation::SessionUnused => choice.candidate.release_trial(&mut self.endpoints, now),
+            AttemptObservation::SessionUnused => choice.candidate.release_trial(&mut self.endpoints, now),
         }
     }
 

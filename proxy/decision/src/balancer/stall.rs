@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use super::{CallState, Choice, Environment, LoadBalancer, Observation};
+use super::{AttemptObservation, CallState, Choice, Environment, LoadBalancer};
 use crate::outcome::AttemptOutcome;
 use crate::plan::UpstreamKey;
 use crate::retry::{ATTEMPTS_MAX, AttemptCommand, AttemptEvent, RetrySafety, TriedDestinations};
@@ -103,7 +103,7 @@ impl LoadBalancer {
             let is_path_alive = environment.has_answered_since(stalled.key, stalled.since);
             let outcome = if is_path_alive { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed };
             left.purpose = call.purpose();
-            self.record(&mut left, Observation::Ended(outcome), now);
+            self.record(&mut left, AttemptObservation::Ended(outcome), now);
         }
         if stalled.is_sent && call.properties.safety != RetrySafety::Connection {
             call.tried.record_failed(stalled.key, left.proximity, false);

@@ -55,7 +55,7 @@ impl Fixture {
     }
 
     fn end(&self, choice: &mut Choice, outcome: AttemptOutcome, now: Instant) {
-        self.balancer.borrow_mut().record(choice, Observation::Ended(outcome), now);
+        self.balancer.borrow_mut().record(choice, AttemptObservation::Ended(outcome), now);
     }
 }
 

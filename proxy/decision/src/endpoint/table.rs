@@ -124,12 +124,12 @@ impl EndpointTable {
     pub(crate) fn remove_departed(&mut self, roster: Option<&Roster<'_>>, now: Instant) -> bool {
         let count_before = self.current.len();
         self.retain(|entry| {
-            let listing = roster.map_or(Listing::Unknown, |roster| roster.listing_of(entry.handle.key()));
-            if listing == Listing::Listed || entry.is_referenced() || !entry.state.outlier.is_usable(now) {
+            let listing = roster.map_or(EndpointListing::Unknown, |roster| roster.listing_of(entry.handle.key()));
+            if listing == EndpointListing::Listed || entry.is_referenced() || !entry.state.outlier.is_usable(now) {
                 entry.unused_since = None;
             }
             let unused_for = now.saturating_duration_since(*entry.unused_since.get_or_insert(now));
-            listing != Listing::Departed && unused_for < UNKNOWN_ENDPOINT_TTL
+            listing != EndpointListing::Departed && unused_for < UNKNOWN_ENDPOINT_TTL
         });
 
         // Leave room for the next rollout.
@@ -165,7 +165,7 @@ impl EndpointTable {
 
 /// The view's knowledge of a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Listing {
+enum EndpointListing {
     /// It belongs to the service, healthy or not.
     Listed,
     Departed,
@@ -201,23 +201,27 @@ impl<'a> Roster<'a> {
         self
     }
 
-    fn listing_of(&self, key: &UpstreamKey) -> Listing {
+    fn listing_of(&self, key: &UpstreamKey) -> EndpointListing {
         let UpstreamKey::Remote(cluster, address, selection) = key else {
-            return if self.local.contains_key(&key.address()) { Listing::Listed } else { Listing::Departed };
+            return if self.local.contains_key(&key.address()) {
+                EndpointListing::Listed
+            } else {
+                EndpointListing::Departed
+            };
         };
-        let Some((backend, sidecars)) = self.remote.get(cluster) else { return Listing::Departed };
+        let Some((backend, sidecars)) = self.remote.get(cluster) else { return EndpointListing::Departed };
 
         // A gateway's address also changes while a relay carries its sessions.
         let has_gateway = backend.cluster.gateways.values().any(|gateway| gateway.east_west == *address);
         // A cluster lists only its ready sidecars, and none before its first report.
         let lists_all = !sidecars.is_empty() && backend.capacity.ready >= backend.capacity.total;
         match selection {
-            Selection::Sidecar { id, .. } if lists_all && !sidecars.contains(id) => Listing::Departed,
-            Selection::Sidecar { id, .. } if has_gateway && sidecars.contains(id) => Listing::Listed,
+            Selection::Sidecar { id, .. } if lists_all && !sidecars.contains(id) => EndpointListing::Departed,
+            Selection::Sidecar { id, .. } if has_gateway && sidecars.contains(id) => EndpointListing::Listed,
             Selection::Any { variant: None, .. } | Selection::Plain { variant: None, .. } if has_gateway => {
-                Listing::Listed
+                EndpointListing::Listed
             }
-            _ => Listing::Unknown,
+            _ => EndpointListing::Unknown,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
-use isthmus_decision::balancer::Observation;
+use isthmus_decision::balancer::AttemptObservation;
 use isthmus_decision::call_kind::CallKind;
 use isthmus_decision::outcome::{AttemptOutcome, HealthOutcome};
 use isthmus_model::view::Service;
@@ -87,7 +87,7 @@ impl RespondingAttempt {
         if is_final {
             pick.record_ending(ending);
         } else {
-            pick.record(Observation::ResponseStarted);
+            pick.record(AttemptObservation::ResponseStarted);
         }
         Self {
             pick,

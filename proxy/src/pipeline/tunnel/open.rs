@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
-use isthmus_decision::balancer::{CallProperties, Observation};
+use isthmus_decision::balancer::{AttemptObservation, CallProperties};
 use isthmus_decision::failure::AttemptFailure;
 use isthmus_decision::failure::FailedStep;
 use isthmus_decision::outcome::AttemptOutcome;
@@ -246,7 +246,7 @@ pub(super) async fn open_with(
     while let Some((mut pick, opened)) = attempts.next_result(&mut hedged, start).await {
         match opened {
             Ok(OpenedTransport { transport, pair, forbidden }) => {
-                pick.record(Observation::Opened);
+                pick.record(AttemptObservation::Opened);
                 let telemetry = plane.telemetry().clone();
                 let upstream = Some(pick.key().address());
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };

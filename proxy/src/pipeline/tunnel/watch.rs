@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isthmus_decision::balancer::Observation;
+use isthmus_decision::balancer::AttemptObservation;
 use isthmus_decision::call_kind::{CONNECTION_PROFILE, CallKind};
 use isthmus_decision::outcome::AttemptOutcome;
 use isthmus_runtime::delegate_write;
@@ -67,9 +67,9 @@ impl<'a, S> WatchedClient<'a, S> {
         let has_sent = std::mem::take(&mut self.has_sent);
         if std::mem::take(&mut self.is_unanswered) {
             let since = self.waits_since.unwrap_or_else(Instant::now).into_std();
-            self.pick.record(Observation::FirstBytes { since, is_greeting: !has_sent });
+            self.pick.record(AttemptObservation::FirstBytes { since, is_greeting: !has_sent });
         } else if has_sent && self.pick.is_watched() {
-            self.pick.record(Observation::FurtherAnswer);
+            self.pick.record(AttemptObservation::FurtherAnswer);
         }
     }
 }
@@ -100,7 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
             self.waits_since = Some(now);
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= ABANDONED_WAIT_MIN) {
             let outcome = abandoned_outcome(self.kind, since, self.session);
-            self.pick.record(Observation::ClientLeft { since: since.into_std(), outcome });
+            self.pick.record(AttemptObservation::ClientLeft { since: since.into_std(), outcome });
         }
         Poll::Ready(read)
     }
@@ -127,7 +127,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_unanswered && self.has_sent && self.has_ended {
-            self.pick.record(Observation::SilentEnd);
+            self.pick.record(AttemptObservation::SilentEnd);
         }
         self.record_unanswered(AttemptOutcome::Closed);
         Pin::new(&mut self.client).poll_shutdown(cx)

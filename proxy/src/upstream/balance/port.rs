@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use http::uri::Authority;
-use isthmus_decision::balancer::{BalancerEffect, Choice, EjectionCause, LoadBalancer, Observation};
+use isthmus_decision::balancer::{AttemptObservation, BalancerEffect, Choice, EjectionCause, LoadBalancer};
 use isthmus_decision::outcome::AttemptOutcome;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::view::Service;
@@ -174,7 +174,7 @@ impl Pick {
     }
 
     /// Records an event of the attempt.
-    pub(crate) fn record(&mut self, observation: Observation) {
+    pub(crate) fn record(&mut self, observation: AttemptObservation) {
         let record = |balancer: &mut LoadBalancer, now| balancer.record(&mut self.choice, observation, now);
         let ((), effects) = self.traffic.decide_at(Instant::now(), record);
         if let Some(effects) = effects
@@ -186,6 +186,6 @@ impl Pick {
 
     /// Records the end of the attempt.
     pub(crate) fn record_ending(&mut self, outcome: AttemptOutcome) {
-        self.record(Observation::Ended(outcome));
+        self.record(AttemptObservation::Ended(outcome));
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use calling::ProxiedCall;
 pub(super) use calling::ProxiedConnection;
-use isthmus_decision::balancer::{BalancerEffect, CallingProxy, LoadBalancer, Observation};
+use isthmus_decision::balancer::{AttemptObservation, BalancerEffect, CallingProxy, LoadBalancer};
 use isthmus_decision::comparison::pool::{EXCHANGE_INTERVAL, ReporterId, ResultPool};
 use isthmus_model::name::ClusterName;
 use receiving::Guard;
@@ -165,7 +165,7 @@ impl Run<'_> {
                     self.mesh_event(delay, MeshEvent::Exchange(proxy));
                 }
                 BalancerEffect::Displaced(mut choice) => {
-                    self.mesh.proxies[proxy].balancer.record(&mut choice, Observation::SessionUnused, now);
+                    self.mesh.proxies[proxy].balancer.record(&mut choice, AttemptObservation::SessionUnused, now);
                 }
                 // No world has a standby, and nothing reads a log.
                 BalancerEffect::Readmitted { .. }

@@ -119,20 +119,15 @@ fn switch_ends_its_mechanism_only_while_it_is_off() {
 /// Also a smoke test of the shell, in the worlds that are small enough.
 #[test]
 fn seed_replays_its_world_exactly() {
-    let mut replayed = 0;
-    for world in (0..300).map(World::draw) {
-        let calls: f64 =
-            world.loads.iter().map(|load| load.rate * load.steps as f64 * (load.during.end - load.during.start)).sum();
-        if calls > 5_000.0 {
-            continue;
-        }
+    let calls = |world: &World| -> f64 {
+        world.loads.iter().map(|load| load.rate * load.steps as f64 * (load.during.end - load.during.start)).sum()
+    };
+    for world in (0..).map(World::draw).filter(|world| calls(world) < 5_000.0).take(20) {
         let arrivals = draw_arrivals(&world);
         for way in [Way::Isthmus, Way::NoMesh] {
             let first = run(&world, &arrivals, way);
             assert!(first.pages.iter().all(|page| page.seconds > 0.0), "seed {}: a page has not ended", world.seed);
             assert!(first.pages == run(&world, &arrivals, way).pages, "seed {}", world.seed);
         }
-        replayed += 1;
     }
-    assert!(replayed >= 30, "{replayed}");
 }

@@ -7,7 +7,7 @@ use isthmus_model::view::{ClusterSteering, GatewayEndpoint, RemoteBackend, Steer
 
 use super::*;
 use crate::balancer::tests::SERVER_ERROR;
-use crate::balancer::{CallingProxy, Observation};
+use crate::balancer::{AttemptObservation, CallingProxy};
 use crate::outcome::AttemptOutcome;
 use crate::retry::TriedDestinations;
 
@@ -49,10 +49,10 @@ impl Caller {
         self.now += Duration::from_millis(1);
         let mut calls: Vec<Choice> = (0..CALLS).map(|_| self.begin_call()).collect();
         if has_response {
-            calls.iter_mut().for_each(|call| self.balancer.record(call, Observation::ResponseStarted, self.now));
+            calls.iter_mut().for_each(|call| self.balancer.record(call, AttemptObservation::ResponseStarted, self.now));
         }
         self.now += duration;
-        calls.iter_mut().for_each(|call| self.balancer.record(call, Observation::Ended(outcome), self.now));
+        calls.iter_mut().for_each(|call| self.balancer.record(call, AttemptObservation::Ended(outcome), self.now));
     }
 
     fn is_standby_open(&mut self) -> bool {
@@ -85,7 +85,7 @@ fn breaks_of_long_streams_add_up_neither_with_each_other_nor_with_an_old_error()
         let mut caller = Caller::new(remote(1, 1), outliers);
         let mut first = caller.begin_call();
         let error = AttemptOutcome::Status(StatusCode::BAD_GATEWAY);
-        caller.balancer.record(&mut first, Observation::Ended(error), caller.now);
+        caller.balancer.record(&mut first, AttemptObservation::Ended(error), caller.now);
         for _ in 0..3 {
             caller.fail_together(AttemptOutcome::ConnectionBroken, true, Duration::from_secs(60));
             assert!(!caller.is_standby_open());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_decision::balancer::{BalancerEffect, Choice, Environment, LoadBalancer, Observation};
+use isthmus_decision::balancer::{AttemptObservation, BalancerEffect, Choice, Environment, LoadBalancer};
 use isthmus_decision::failure::AttemptFailure;
 use isthmus_decision::plan::UpstreamKey;
 use isthmus_decision::retry::Payload;
@@ -124,7 +124,7 @@ impl Destinations<'_> {
 /// Records the end of a dial to the destination of `pick`, whose request has gone elsewhere.
 async fn record_background_dial(mut pick: Pick, opening: PendingSession) {
     match opening.wait_for_error().await {
-        None => pick.record(Observation::SessionUnused),
+        None => pick.record(AttemptObservation::SessionUnused),
         Some(error) => pick.record_ending(AttemptFailure::from(error).ending),
     }
 }

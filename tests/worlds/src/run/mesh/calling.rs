@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
-use isthmus_decision::balancer::{CallProperties, CallState, Choice, Environment, LoadBalancer, NextStep, Observation};
+use isthmus_decision::balancer::{
+    AttemptObservation, CallProperties, CallState, Choice, Environment, LoadBalancer, NextStep,
+};
 use isthmus_decision::call_kind::CallKind;
 use isthmus_decision::failure::{AttemptFailure, Delivery, FailedStep};
 use isthmus_decision::outcome::AttemptOutcome;
@@ -123,7 +125,7 @@ impl<'w> Run<'w> {
         result
     }
 
-    fn observe(&mut self, id: Id<Call>, observation: Observation) {
+    fn observe(&mut self, id: Id<Call>, observation: AttemptObservation) {
         self.decide(id, |balancer, call, _, now| {
             balancer.record(&mut call.attempt.as_mut()?.choice, observation, now);
             Some(())
@@ -242,14 +244,14 @@ impl<'w> Run<'w> {
             }
         };
 
-        self.observe(id, Observation::Ended(outcome));
+        self.observe(id, AttemptObservation::Ended(outcome));
         self.forget_call(id);
         self.end_call(id, reply.call_end());
     }
 
     /// Records the head of a stream, which counts as a connection from now on.
     fn begin_stream(&mut self, id: Id<Call>) {
-        self.observe(id, Observation::ResponseStarted);
+        self.observe(id, AttemptObservation::ResponseStarted);
         let Some(call) = self.proxied(id) else { return };
         call.attempt.iter_mut().for_each(|attempt| attempt.has_response = true);
         call.has_permit = false;
@@ -284,7 +286,7 @@ impl<'w> Run<'w> {
         {
             let route = self.route_to(connection.proxy, connection.choice.key());
             let outcome = self.abandoned_outcome(id, &connection.choice, route, since);
-            let left = Observation::ClientLeft { since: self.mesh.instant(since), outcome };
+            let left = AttemptObservation::ClientLeft { since: self.mesh.instant(since), outcome };
             self.mesh.proxies[connection.proxy].balancer.record(&mut connection.choice, left, now);
             self.carry_out_effects(connection.proxy);
         }
@@ -296,12 +298,12 @@ impl<'w> Run<'w> {
             false if self.pool_of(id).is_some() => return,
             false => self.abandoned_outcome(id, &choice, route, self.mesh.seconds(choice.waiting_since())),
         };
-        self.mesh.proxies[call.proxy].balancer.record(&mut choice, Observation::Ended(outcome), now);
+        self.mesh.proxies[call.proxy].balancer.record(&mut choice, AttemptObservation::Ended(outcome), now);
         self.carry_out_effects(call.proxy);
     }
 
     pub(in crate::run) fn proxy_opens_connection(&mut self, id: Id<Call>) -> Option<ProxiedConnection> {
-        self.observe(id, Observation::Opened);
+        self.observe(id, AttemptObservation::Opened);
         let call = self.forget_call(id)?;
         Some(ProxiedConnection { proxy: call.proxy, choice: call.attempt?.choice, waits_since: Some(self.now) })
     }
@@ -310,8 +312,8 @@ impl<'w> Run<'w> {
     pub(in crate::run) fn proxy_sees_first_reply(&mut self, connection: &mut ProxiedConnection, is_answered: bool) {
         let Some(since) = connection.waits_since.take() else { return };
         let observation = match is_answered {
-            true => Observation::FirstBytes { since: self.mesh.instant(since), is_greeting: false },
-            false => Observation::Ended(AttemptOutcome::Closed),
+            true => AttemptObservation::FirstBytes { since: self.mesh.instant(since), is_greeting: false },
+            false => AttemptObservation::Ended(AttemptOutcome::Closed),
         };
         let now = self.mesh.instant(self.now);
         self.mesh.proxies[connection.proxy].balancer.record(&mut connection.choice, observation, now);
