@@ -71,6 +71,10 @@ impl<T> Arena<T> {
         Some(self.values.remove(id.slot()).1)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.values.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }

@@ -100,6 +100,10 @@ impl Run<'_> {
     pub(super) fn add_call(&mut self, owner: Owner, client: usize, kind: usize, dice: Dice, patience: f64) -> Id<Call> {
         let call = self.calls.insert(Call { owner, client, kind, dice, patience, request: None, connection: None });
         self.timeouts.add(self.now + patience, call);
+        // Most calls end long before their timeout. A short schedule is quicker.
+        if self.timeouts.len() > 4 * self.calls.len() + 64 {
+            self.timeouts.retain(|call| self.calls.get(*call).is_some());
+        }
         call
     }
 

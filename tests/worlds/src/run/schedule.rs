@@ -26,6 +26,14 @@ impl<T> Schedule<T> {
         self.entries.push(Entry { order: (at.to_bits(), self.added), value });
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
+        self.entries.retain(|entry| keeps(&entry.value));
+    }
+
     pub(super) fn first(&self) -> Option<(f64, &T)> {
         self.entries.peek().map(|entry| (f64::from_bits(entry.order.0), &entry.value))
     }
