@@ -46,6 +46,17 @@ impl Dice {
         options[self.below(options.len())]
     }
 
+    /// Returns the index of one of `weights`, each as likely as its weight.
+    pub(crate) fn weighted(&mut self, mut weights: impl Iterator<Item = u32> + Clone) -> usize {
+        let draw = self.below(weights.clone().sum::<u32>() as usize);
+        let mut end = 0;
+        let is_hit = |weight| {
+            end += weight as usize;
+            draw < end
+        };
+        weights.position(is_hit).unwrap_or(0)
+    }
+
     pub(crate) fn between(&mut self, low: f64, high: f64) -> f64 {
         low + (high - low) * self.unit()
     }

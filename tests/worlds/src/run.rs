@@ -115,11 +115,23 @@ struct Run<'w> {
     calls: Arena<Call>,
     requests: Arena<Request>,
     mesh: Mesh<'w>,
+    /// The numbers of the pages that have ended, and that the run's observer has not seen yet.
+    ended_pages: Vec<usize>,
     outcome: Outcome,
 }
 
 /// Runs `arrivals` until each page has ended.
 pub(crate) fn run(world: &World, arrivals: &[PageStart], way: Way<'_>) -> Outcome {
+    run_while(world, arrivals, way, |_, _| true)
+}
+
+/// Runs `arrivals` like [`run`], and shows the end of each page to `goes_on`. Stops when that returns false.
+pub(crate) fn run_while(
+    world: &World,
+    arrivals: &[PageStart],
+    way: Way<'_>,
+    mut goes_on: impl FnMut(&PageStart, &PageResult) -> bool,
+) -> Outcome {
     let mut run = Run {
         world,
         way,
@@ -134,6 +146,7 @@ pub(crate) fn run(world: &World, arrivals: &[PageStart], way: Way<'_>) -> Outcom
         calls: Arena::default(),
         requests: Arena::default(),
         mesh: Mesh::new(world),
+        ended_pages: Vec::new(),
         outcome: Outcome { pages: vec![PageResult::default(); arrivals.len()], incidents: Vec::new() },
     };
     run.add_callers();
@@ -142,12 +155,18 @@ pub(crate) fn run(world: &World, arrivals: &[PageStart], way: Way<'_>) -> Outcom
         run.start_mesh();
     }
 
-    for (number, start) in arrivals.iter().enumerate() {
-        while run.handle_next_before(start.at) {}
-        run.now = start.at;
-        run.begin_page(number, start);
+    let mut starts = arrivals.iter().enumerate().peekable();
+    while starts.peek().is_some() || !run.pages.is_empty() {
+        let next_start_at = starts.peek().map_or(f64::INFINITY, |(_, start)| start.at);
+        if !run.handle_next_before(next_start_at) {
+            let Some((number, start)) = starts.next() else { break };
+            run.now = start.at;
+            run.begin_page(number, start);
+        }
+        if !run.ended_pages.drain(..).all(|number| goes_on(&arrivals[number], &run.outcome.pages[number])) {
+            break;
+        }
     }
-    while !run.pages.is_empty() && run.handle_next_before(f64::INFINITY) {}
     run.outcome
 }
 

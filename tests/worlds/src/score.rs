@@ -1,6 +1,6 @@
 //! Counts the good pages of a run, and compares runs.
 
-use crate::run::{Outcome, PageStart};
+use crate::run::{Outcome, PageResult, PageStart};
 use crate::world::World;
 
 /// The fewest calls from which a region's harm is known.
@@ -39,6 +39,11 @@ impl RegionScore {
         }
     }
 
+    /// The pages that do not meet `measure`.
+    pub(crate) fn missed(self, measure: Measure) -> u32 {
+        self.pages - self.count(measure)
+    }
+
     pub(crate) fn percent_good(self) -> f64 {
         100.0 * f64::from(self.good) / f64::from(self.pages.max(1))
     }
@@ -64,18 +69,11 @@ impl Score {
         outcome: &Outcome,
         counts: impl Fn(&PageStart) -> bool,
     ) -> Self {
-        let quick_limits: Vec<f64> = (0..world.loads.len()).map(|load| quick_limit(world, load)).collect();
-        let mut regions = vec![RegionScore::default(); world.regions.len()];
+        let mut tally = Tally::new(world);
         for (start, result) in arrivals.iter().zip(&outcome.pages).filter(|(start, _)| counts(start)) {
-            let home = world.loads[start.load].region;
-            let region = &mut regions[home];
-            region.pages += 1;
-            region.calls += world.loads[start.load].steps as u32;
-            region.good += u32::from(result.is_good);
-            region.quick += u32::from(result.is_good && f64::from(result.seconds) <= quick_limits[start.load]);
-            region.abroad += u32::from(result.answered_by.is_some_and(|by| usize::from(by) != home));
+            tally.add(start, result);
         }
-        Self(regions)
+        tally.score
     }
 
     /// The pages of all regions together.
@@ -103,6 +101,34 @@ impl Score {
         let harms =
             regions.map(|(region, (own, other))| (region, (other.percent_good() - own.percent_good()).max(0.0)));
         harms.max_by(|(_, one), (_, other)| one.total_cmp(other))
+    }
+}
+
+/// Builds a score page by page.
+pub(crate) struct Tally<'w> {
+    world: &'w World,
+    /// The longest time of a quick page, by load.
+    quick_limits: Vec<f64>,
+    pub(crate) score: Score,
+}
+
+impl<'w> Tally<'w> {
+    pub(crate) fn new(world: &'w World) -> Self {
+        Self {
+            world,
+            quick_limits: (0..world.loads.len()).map(|load| quick_limit(world, load)).collect(),
+            score: Score(vec![RegionScore::default(); world.regions.len()]),
+        }
+    }
+
+    pub(crate) fn add(&mut self, start: &PageStart, result: &PageResult) {
+        let load = &self.world.loads[start.load];
+        let region = &mut self.score.0[load.region];
+        region.pages += 1;
+        region.calls += load.steps as u32;
+        region.good += u32::from(result.is_good);
+        region.quick += u32::from(result.is_good && f64::from(result.seconds) <= self.quick_limits[start.load]);
+        region.abroad += u32::from(result.answered_by.is_some_and(|by| usize::from(by) != load.region));
     }
 }
 

@@ -196,6 +196,7 @@ impl Run<'_> {
             seconds: (self.now - page.began) as f32,
             answered_by: end.answered_by.map(|region| region as u8),
         };
+        self.ended_pages.push(page.number);
         self.pages.remove(id);
     }
 }
