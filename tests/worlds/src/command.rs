@@ -1,10 +1,14 @@
 //! The command line of `just worlds`.
 
+use std::path::PathBuf;
+
+use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use isthmus_decision::mechanisms::Mechanism;
 use isthmus_decision::switches::{Heuristic, Switch};
 
 use crate::report::{Trial, in_parallel, print_causes, print_gain, print_harm, print_shapes, print_timeline};
+use crate::search::SplitCache;
 
 /// Runs random worlds with Isthmus, without a mesh and with the best fixed split, and prints harm and gain
 #[derive(Debug, Parser)]
@@ -17,6 +21,9 @@ pub struct Command {
     /// Switch these mechanisms or heuristics off; `just worlds switches` lists them
     #[arg(long, global = true, value_name = "NAMES", value_delimiter = ',', value_parser = parse_switch)]
     without: Vec<Switch>,
+    /// The directory that keeps the best splits for later runs; delete it after a change of their search
+    #[arg(long, global = true, default_value = "target/worlds", value_name = "DIRECTORY")]
+    splits: PathBuf,
 }
 
 #[derive(Debug, Args)]
@@ -30,7 +37,7 @@ struct SampleArgs {
     /// How many of the worst worlds are described
     #[arg(long, default_value_t = 10, value_name = "COUNT")]
     worst: usize,
-    /// Leave out the gain, whose search takes most of the time
+    /// Leave out the gain, whose first search takes most of the time
     #[arg(long)]
     no_gain: bool,
     /// Run each harmed world again without each mechanism, to find the cause
@@ -64,18 +71,24 @@ fn parse_switch(text: &str) -> Result<Switch, &'static str> {
 
 impl Command {
     /// Runs the command, and prints its report.
-    pub fn run(self) {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the best splits cannot be written.
+    pub fn run(self) -> Result<()> {
+        let splits = SplitCache::open(self.splits)?;
         match self.task {
-            Some(Task::Replay { seed }) => print_timeline(seed, &self.without),
+            Some(Task::Replay { seed }) => print_timeline(seed, &self.without, &splits)?,
             Some(Task::Shapes) => print_shapes(&self.without),
             Some(Task::Switches) => switches().for_each(|(_, name, description)| println!("{name:<22} {description}")),
-            None => self.sample.run(&self.without),
+            None => self.sample.run(&self.without, &splits)?,
         }
+        Ok(())
     }
 }
 
 impl SampleArgs {
-    fn run(&self, switched_off: &[Switch]) {
+    fn run(&self, switched_off: &[Switch], splits: &SplitCache) -> Result<()> {
         let seeds: Vec<u64> = (0..self.count).map(|number| self.first.wrapping_add(number)).collect();
         let trials = in_parallel(&seeds, |seed| Trial::new(*seed, switched_off));
         print_harm(&trials, self.worst);
@@ -83,7 +96,8 @@ impl SampleArgs {
             print_causes(&trials, switched_off);
         }
         if !self.no_gain {
-            print_gain(&trials);
+            print_gain(&trials, splits)?;
         }
+        Ok(())
     }
 }

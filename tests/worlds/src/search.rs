@@ -6,7 +6,11 @@
 //!
 //! The search may still miss the best split, and so overstate the gain.
 
+mod cache;
+
 use std::collections::BTreeSet;
+
+pub(crate) use cache::SplitCache;
 
 use crate::dice::Dice;
 use crate::run::{PageStart, Split, Way, run_while};
@@ -35,7 +39,7 @@ struct Search<'a> {
 }
 
 /// Returns the best split that was found for each measure.
-pub(crate) fn best_splits(world: &World, arrivals: &[PageStart], no_mesh: &Score) -> [Scored; 2] {
+fn best_splits(world: &World, arrivals: &[PageStart], no_mesh: &Score) -> [Scored; 2] {
     let mut search = Search::new(world, arrivals, no_mesh);
     Measure::ALL.into_iter().for_each(|measure| search.descend(measure));
     search.try_chains();

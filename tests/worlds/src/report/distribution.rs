@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Result;
+
 use super::{HARM_LIMIT, Trial, in_parallel};
 use crate::run::draw_arrivals;
 use crate::score::{CALLS_MIN, Measure};
-use crate::search::best_splits;
+use crate::search::SplitCache;
 use crate::world::REGION_NAMES;
 
 /// The upper bounds of the classes of harm, in points.
@@ -88,18 +90,17 @@ struct Wins {
     best: f64,
 }
 
-/// Searches for the best split of each world, and prints both figures of gain.
-pub(crate) fn print_gain(trials: &[Trial]) {
-    let wins = in_parallel(trials, |trial| {
-        let best = best_splits(&trial.world, &draw_arrivals(&trial.world), &trial.no_mesh);
-        std::array::from_fn::<_, 2, _>(|index| {
-            let measure = Measure::ALL[index];
-            Wins {
-                isthmus: trial.isthmus.win_over(&trial.no_mesh, measure),
-                best: best[index].1.win_over(&trial.no_mesh, measure),
-            }
-        })
-    });
+fn wins_of(trial: &Trial, splits: &SplitCache) -> Result<[Wins; 2]> {
+    let best = splits.best_splits(&trial.world, &draw_arrivals(&trial.world), &trial.no_mesh)?;
+    Ok(Measure::ALL.map(|measure| Wins {
+        isthmus: trial.isthmus.win_over(&trial.no_mesh, measure),
+        best: best[measure as usize].1.win_over(&trial.no_mesh, measure),
+    }))
+}
+
+/// Prints both figures of gain.
+pub(crate) fn print_gain(trials: &[Trial], splits: &SplitCache) -> Result<()> {
+    let wins = in_parallel(trials, |trial| wins_of(trial, splits)).into_iter().collect::<Result<Vec<_>>>()?;
 
     println!("\n{:<28} {:^26} {:^26}", "points won over no mesh", "good", "good and quick");
     println!("{:<28}{}", "first event", format!(" {:>8} {:>8} {:>8}", "Isthmus", "best", "gain").repeat(2));
@@ -107,6 +108,7 @@ pub(crate) fn print_gain(trials: &[Trial]) {
         print_wins(event, &group);
     }
     print_wins("all worlds", &wins);
+    Ok(())
 }
 
 fn print_wins(name: &str, worlds: &[[Wins; 2]]) {

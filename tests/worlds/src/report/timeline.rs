@@ -1,16 +1,17 @@
 //! Replays one world with a timeline.
 
+use anyhow::Result;
 use isthmus_decision::switches::{Switch, without};
 
 use crate::run::{Incident, Outcome, PageStart, Split, Way, draw_arrivals, run};
 use crate::score::Score;
-use crate::search::best_splits;
+use crate::search::SplitCache;
 use crate::world::{REGION_NAMES, World};
 
 /// The number of rows for the measured time. The warm-up has rows of the same length.
 const ROWS: f64 = 20.0;
 
-pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch]) {
+pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch], splits: &SplitCache) -> Result<()> {
     let world = World::draw(seed);
     println!("World {seed}\n{world}");
 
@@ -38,9 +39,10 @@ pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch]) {
     print!("{:>7}", "in all");
     print_row(totals.clone());
 
-    let [(split, score), _] = best_splits(&world, &arrivals, &totals[0]);
+    let [(split, score), _] = splits.best_splits(&world, &arrivals, &totals[0])?;
     let goods: Vec<String> = score.0.iter().map(|region| format!("{:.0} %", region.percent_good())).collect();
     println!("\n\nThe best fixed split {}. Good pages: {}.", split_words(&split), goods.join(", "));
+    Ok(())
 }
 
 fn print_row([no_mesh, isthmus]: [Score; 2]) {

@@ -1,0 +1,80 @@
+//! Keeps each world's best splits in a file. They do not depend on Isthmus, and their search takes most of the time.
+//!
+//! A file has the parts of both splits, a byte each. They are run again when they are read, so no score is ever stale.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use isthmus_model::service::affinity::portable_hash;
+
+use super::{Scored, Search, best_splits};
+use crate::run::{PageStart, Split};
+use crate::score::{Measure, Score};
+use crate::world::World;
+
+pub(crate) struct SplitCache {
+    directory: PathBuf,
+}
+
+impl SplitCache {
+    pub(crate) fn open(directory: PathBuf) -> Result<Self> {
+        fs::create_dir_all(&directory)
+            .with_context(|| format!("cannot create {}; name another directory with --splits", directory.display()))?;
+        Ok(Self { directory })
+    }
+
+    /// Returns the best split of `world` for each measure, and searches for them if they are not known.
+    pub(crate) fn best_splits(&self, world: &World, arrivals: &[PageStart], no_mesh: &Score) -> Result<[Scored; 2]> {
+        // A change of the generator or of the servers gives the world another name.
+        let fingerprint = portable_hash(format!("{world:?}{no_mesh:?}").as_bytes());
+        let path = self.directory.join(format!("{}-{fingerprint:016x}", world.seed));
+
+        if let Some(splits) = fs::read(&path).ok().and_then(|bytes| decode(world, &bytes)) {
+            let mut search = Search::new(world, arrivals, no_mesh);
+            splits.into_iter().for_each(|split| search.evaluate(split));
+            return Ok(search.best);
+        }
+
+        let best = best_splits(world, arrivals, no_mesh);
+        let bytes: Vec<u8> = best.iter().flat_map(|(split, _)| split.parts.concat().concat()).collect();
+        fs::write(&path, bytes)
+            .with_context(|| format!("cannot write {}; name another directory with --splits", path.display()))?;
+        Ok(best)
+    }
+}
+
+/// Returns `None` if the file was cut short, as when a run is interrupted.
+fn decode(world: &World, bytes: &[u8]) -> Option<[Split; 2]> {
+    let mut splits = Measure::ALL.map(|_| Split::none(world.services.len(), world.regions.len()));
+    let mut bytes = bytes.iter();
+    for part in splits.iter_mut().flat_map(|split| &mut split.parts).flatten().flatten() {
+        *part = *bytes.next()?;
+    }
+    Some(splits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::search::tests::dead_region;
+
+    #[test]
+    fn search_runs_again_only_for_a_changed_world_or_an_incomplete_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let cache = SplitCache::open(directory.path().to_owned()).unwrap();
+        let moved = |room| {
+            let (world, arrivals, no_mesh) = dead_region(room);
+            cache.best_splits(&world, &arrivals, &no_mesh).unwrap().map(|(split, _)| split.parts[0][0][1])
+        };
+        assert_eq!([moved(1.5), moved(1.5)], [[32, 32]; 2]);
+
+        let file = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap().path();
+        fs::write(&file, [28, 4, 0, 32].repeat(2)).unwrap();
+        assert_eq!(moved(1.5), [4, 4]);
+        assert_eq!(moved(1.6), [32, 32]);
+
+        fs::write(&file, [28, 4, 0, 32]).unwrap();
+        assert_eq!(moved(1.5), [32, 32]);
+    }
+}
