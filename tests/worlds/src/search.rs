@@ -2,9 +2,10 @@
 //!
 //! A descent moves a part of one region's calls to another region, and keeps the move if it helps. It begins with whole
 //! regions, and halves the part down to a sixteenth. It ends where no single move helps, as when a neighbour first has
-//! to pass on calls of its own. So random chains of moves follow. They raise the best split's win by about a third.
+//! to pass on calls of its own. So random chains of moves follow.
 //!
-//! The search may still miss the best split, and so overstate the gain.
+//! The search may still miss the best split, which overstates the gain. It also finds splits that are merely lucky with
+//! these arrivals, which understates it.
 
 mod cache;
 
@@ -20,9 +21,9 @@ use crate::world::World;
 /// The loss of a region that still counts as none, as a part of its pages, or of [`CALLS_MIN`] if it has fewer. Any
 /// moved call may lengthen a queue by chance.
 const HARM_TOLERATED: f64 = 0.005;
-/// The least win of a move, as a part of all pages. A region that loses less without a mesh moves nothing.
+/// The least win for which the search goes on, as a part of all pages. The descent skips a region that loses less.
 const WIN_MIN: f64 = 0.002;
-/// The search ends after this many random chains in a row have not helped. Three times as many win 2 % more.
+/// The search ends after this many turns in a row without such a win. The measures take turns, with a chain each.
 const FUTILE_CHAINS_MAX: usize = 100;
 
 /// A split with its score.
@@ -180,8 +181,8 @@ mod tests {
     use crate::shapes::sketch::{Sketch, queueing};
     use crate::world::Effect;
 
-    /// Returns a world in which `a` dies, and its neighbour has room for `room` of its calls. Also its arrivals, and its
-    /// score without a mesh.
+    /// Returns a world in which `a` dies, and its neighbour has room for `room` of its calls. Also its arrivals, and
+    /// its score without a mesh.
     pub(super) fn dead_region(room: f64) -> (World, Vec<PageStart>, Score) {
         let mut sketch = Sketch::new(&[0.01], 0.1, 0.0);
         sketch.serve(1, queueing(4, 5));

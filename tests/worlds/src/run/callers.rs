@@ -7,6 +7,12 @@ use super::requests::{Reply, Request, Route};
 use super::{Event, Id, PageResult, PageStart, Run};
 use crate::dice::Dice;
 
+/// How many timeouts the schedule may have for each open call. Most calls end long before theirs, and a short schedule
+/// is quicker.
+const TIMEOUTS_PER_CALL_MAX: usize = 4;
+/// A schedule up to this length is quick anyway.
+const TIMEOUTS_KEPT: usize = 64;
+
 /// A process that makes calls: a caller, or an instance that calls the next service of the chain.
 pub(super) struct Client {
     pub(super) region: usize,
@@ -100,8 +106,7 @@ impl Run<'_> {
     pub(super) fn add_call(&mut self, owner: Owner, client: usize, kind: usize, dice: Dice, patience: f64) -> Id<Call> {
         let call = self.calls.insert(Call { owner, client, kind, dice, patience, request: None, connection: None });
         self.timeouts.add(self.now + patience, call);
-        // Most calls end long before their timeout. A short schedule is quicker.
-        if self.timeouts.len() > 4 * self.calls.len() + 64 {
+        if self.timeouts.len() > TIMEOUTS_PER_CALL_MAX * self.calls.len() + TIMEOUTS_KEPT {
             self.timeouts.retain(|call| self.calls.get(*call).is_some());
         }
         call

@@ -17,15 +17,6 @@ impl Split {
         let row = |from| (0..regions).map(|to| if to == from { Self::WHOLE } else { 0 }).collect();
         Self { parts: vec![(0..regions).map(row).collect(); services] }
     }
-
-    fn region_for(&self, service: usize, from: usize, draw: usize) -> usize {
-        let mut end = 0;
-        let is_hit = |part: &u8| {
-            end += usize::from(*part);
-            draw < end
-        };
-        self.parts[service][from].iter().position(is_hit).unwrap_or(from)
-    }
 }
 
 impl Run<'_> {
@@ -36,8 +27,8 @@ impl Run<'_> {
         match self.way {
             Way::Isthmus => None,
             Way::Split(split) if self.now >= self.world.measured.start => {
-                let draw = call.dice.branch(u64::MAX).below(Split::WHOLE.into());
-                Some(split.region_for(client.service, client.region, draw))
+                let parts = &split.parts[client.service][client.region];
+                Some(call.dice.branch(u64::MAX).weighted(parts.iter().copied().map(u32::from)))
             }
             Way::NoMesh | Way::Split(_) => Some(client.region),
         }
