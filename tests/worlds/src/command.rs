@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use isthmus_decision::mechanisms::Mechanism;
 use isthmus_decision::switches::{Heuristic, Switch};
@@ -21,7 +20,7 @@ pub struct Command {
     /// Switch these mechanisms or heuristics off; `just worlds switches` lists them
     #[arg(long, global = true, value_name = "NAMES", value_delimiter = ',', value_parser = parse_switch)]
     without: Vec<Switch>,
-    /// The directory that keeps the best splits for later runs; delete it after a change of their search
+    /// The directory that keeps the best splits for later runs; delete it after changing the search or the simulation
     #[arg(long, global = true, default_value = "target/worlds", value_name = "DIRECTORY")]
     splits: PathBuf,
 }
@@ -71,24 +70,19 @@ fn parse_switch(text: &str) -> Result<Switch, &'static str> {
 
 impl Command {
     /// Runs the command, and prints its report.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the best splits cannot be written.
-    pub fn run(self) -> Result<()> {
-        let splits = SplitCache::open(self.splits)?;
+    pub fn run(self) {
+        let splits = SplitCache::new(self.splits);
         match self.task {
-            Some(Task::Replay { seed }) => print_timeline(seed, &self.without, &splits)?,
+            Some(Task::Replay { seed }) => print_timeline(seed, &self.without, &splits),
             Some(Task::Shapes) => print_shapes(&self.without),
             Some(Task::Switches) => switches().for_each(|(_, name, description)| println!("{name:<22} {description}")),
-            None => self.sample.run(&self.without, &splits)?,
+            None => self.sample.run(&self.without, &splits),
         }
-        Ok(())
     }
 }
 
 impl SampleArgs {
-    fn run(&self, switched_off: &[Switch], splits: &SplitCache) -> Result<()> {
+    fn run(&self, switched_off: &[Switch], splits: &SplitCache) {
         let seeds: Vec<u64> = (0..self.count).map(|number| self.first.wrapping_add(number)).collect();
         let trials = in_parallel(&seeds, |seed| Trial::new(*seed, switched_off));
         print_harm(&trials, self.worst);
@@ -96,8 +90,7 @@ impl SampleArgs {
             print_causes(&trials, switched_off);
         }
         if !self.no_gain {
-            print_gain(&trials, splits)?;
+            print_gain(&trials, splits);
         }
-        Ok(())
     }
 }

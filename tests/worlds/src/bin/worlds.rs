@@ -3,6 +3,6 @@
 use clap::Parser;
 use isthmus_worlds::command::Command;
 
-fn main() -> anyhow::Result<()> {
-    Command::parse().run()
+fn main() {
+    Command::parse().run();
 }

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
-
 use super::{HARM_LIMIT, Trial, in_parallel};
 use crate::run::draw_arrivals;
 use crate::score::{CALLS_MIN, Measure};
@@ -90,17 +88,15 @@ struct Wins {
     best: f64,
 }
 
-fn wins_of(trial: &Trial, splits: &SplitCache) -> Result<[Wins; 2]> {
-    let best = splits.best_splits(&trial.world, &draw_arrivals(&trial.world), &trial.no_mesh)?;
-    Ok(Measure::ALL.map(|measure| Wins {
-        isthmus: trial.isthmus.win_over(&trial.no_mesh, measure),
-        best: best[measure as usize].1.win_over(&trial.no_mesh, measure),
-    }))
-}
-
 /// Prints both figures of gain.
-pub(crate) fn print_gain(trials: &[Trial], splits: &SplitCache) -> Result<()> {
-    let wins = in_parallel(trials, |trial| wins_of(trial, splits)).into_iter().collect::<Result<Vec<_>>>()?;
+pub(crate) fn print_gain(trials: &[Trial], splits: &SplitCache) {
+    let wins = in_parallel(trials, |trial| {
+        let best = splits.best_splits(&trial.world, &draw_arrivals(&trial.world), &trial.no_mesh);
+        Measure::ALL.map(|measure| Wins {
+            isthmus: trial.isthmus.win_over(&trial.no_mesh, measure),
+            best: best[measure as usize].1.win_over(&trial.no_mesh, measure),
+        })
+    });
 
     println!("\n{:<28} {:^26} {:^26}", "points won over no mesh", "good", "good and quick");
     println!("{:<28}{}", "first event", format!(" {:>8} {:>8} {:>8}", "Isthmus", "best", "gain").repeat(2));
@@ -108,7 +104,6 @@ pub(crate) fn print_gain(trials: &[Trial], splits: &SplitCache) -> Result<()> {
         print_wins(event, &group);
     }
     print_wins("all worlds", &wins);
-    Ok(())
 }
 
 fn print_wins(name: &str, worlds: &[[Wins; 2]]) {

@@ -1,6 +1,5 @@
 //! Replays one world with a timeline.
 
-use anyhow::Result;
 use isthmus_decision::switches::{Switch, without};
 
 use crate::run::{Incident, Outcome, PageStart, Split, Way, draw_arrivals, run};
@@ -11,7 +10,7 @@ use crate::world::{REGION_NAMES, World};
 /// The number of rows for the measured time. The warm-up has rows of the same length.
 const ROWS: f64 = 20.0;
 
-pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch], splits: &SplitCache) -> Result<()> {
+pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch], splits: &SplitCache) {
     let world = World::draw(seed);
     println!("World {seed}\n{world}");
 
@@ -39,10 +38,9 @@ pub(crate) fn print_timeline(seed: u64, switched_off: &[Switch], splits: &SplitC
     print!("{:>7}", "in all");
     print_row(totals.clone());
 
-    let [(split, score), _] = splits.best_splits(&world, &arrivals, &totals[0])?;
+    let [(split, score), _] = splits.best_splits(&world, &arrivals, &totals[0]);
     let goods: Vec<String> = score.0.iter().map(|region| format!("{:.0} %", region.percent_good())).collect();
     println!("\n\nThe best fixed split {}. Good pages: {}.", split_words(&split), goods.join(", "));
-    Ok(())
 }
 
 fn print_row([no_mesh, isthmus]: [Score; 2]) {

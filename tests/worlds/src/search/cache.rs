@@ -5,7 +5,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
 use isthmus_model::service::affinity::portable_hash;
 
 use super::{Scored, Search, best_splits};
@@ -18,29 +17,37 @@ pub(crate) struct SplitCache {
 }
 
 impl SplitCache {
-    pub(crate) fn open(directory: PathBuf) -> Result<Self> {
-        fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot create {}; name another directory with --splits", directory.display()))?;
-        Ok(Self { directory })
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory }
     }
 
     /// Returns the best split of `world` for each measure, and searches for them if they are not known.
-    pub(crate) fn best_splits(&self, world: &World, arrivals: &[PageStart], no_mesh: &Score) -> Result<[Scored; 2]> {
-        // A change of the generator or of the servers gives the world another name.
-        let fingerprint = portable_hash(format!("{world:?}{no_mesh:?}").as_bytes());
-        let path = self.directory.join(format!("{}-{fingerprint:016x}", world.seed));
+    pub(crate) fn best_splits(&self, world: &World, arrivals: &[PageStart], no_mesh: &Score) -> [Scored; 2] {
+        // The key changes with the generator, and with most changes of the servers and callers.
+        let key = portable_hash(format!("{world:?}{no_mesh:?}").as_bytes());
+        let path = self.directory.join(format!("{}-{key:016x}", world.seed));
 
         if let Some(splits) = fs::read(&path).ok().and_then(|bytes| decode(world, &bytes)) {
-            let mut search = Search::new(world, arrivals, no_mesh);
-            splits.into_iter().for_each(|split| search.evaluate(split));
-            return Ok(search.best);
+            let stored = Measure::ALL.map(|measure| {
+                let mut search = Search::new(world, arrivals, no_mesh);
+                search.evaluate(splits[measure as usize].clone());
+                search.best(measure).clone()
+            });
+            // A split that no longer wins was found in another simulation.
+            if stored.iter().map(|(split, _)| split).eq(&splits) {
+                return stored;
+            }
         }
 
         let best = best_splits(world, arrivals, no_mesh);
         let bytes: Vec<u8> = best.iter().flat_map(|(split, _)| split.parts.concat().concat()).collect();
-        fs::write(&path, bytes)
-            .with_context(|| format!("cannot write {}; name another directory with --splits", path.display()))?;
-        Ok(best)
+        if let Err(error) = fs::create_dir_all(&self.directory).and_then(|()| fs::write(&path, bytes)) {
+            eprintln!(
+                "cannot keep the best splits in {}: {error}; name another directory with --splits",
+                path.display()
+            );
+        }
+        best
     }
 }
 
@@ -60,21 +67,25 @@ mod tests {
     use crate::search::tests::dead_region;
 
     #[test]
-    fn search_runs_again_only_for_a_changed_world_or_an_incomplete_file() {
-        let directory = tempfile::tempdir().unwrap();
-        let cache = SplitCache::open(directory.path().to_owned()).unwrap();
+    fn search_runs_again_only_for_a_changed_world_or_a_useless_file() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let cache = SplitCache::new(directory.path().to_owned());
         let moved = |room| {
             let (world, arrivals, no_mesh) = dead_region(room);
-            cache.best_splits(&world, &arrivals, &no_mesh).unwrap().map(|(split, _)| split.parts[0][0][1])
+            cache.best_splits(&world, &arrivals, &no_mesh).map(|(split, _)| split.parts[0][0][1])
         };
         assert_eq!([moved(1.5), moved(1.5)], [[32, 32]; 2]);
 
-        let file = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap().path();
-        fs::write(&file, [28, 4, 0, 32].repeat(2)).unwrap();
+        let file = fs::read_dir(directory.path()).expect("readable").flatten().next().expect("a file").path();
+        fs::write(&file, [28, 4, 0, 32].repeat(2)).expect("writable");
         assert_eq!(moved(1.5), [4, 4]);
         assert_eq!(moved(1.6), [32, 32]);
 
-        fs::write(&file, [28, 4, 0, 32]).unwrap();
-        assert_eq!(moved(1.5), [32, 32]);
+        let cut_short = vec![28, 4, 0, 32];
+        let harmful = [32, 0, 32, 0].repeat(2);
+        for content in [cut_short, harmful] {
+            fs::write(&file, content).expect("writable");
+            assert_eq!(moved(1.5), [32, 32]);
+        }
     }
 }
