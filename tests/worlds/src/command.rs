@@ -20,7 +20,7 @@ pub struct Command {
     /// Switch these mechanisms or heuristics off; `just worlds switches` lists them
     #[arg(long, global = true, value_name = "NAMES", value_delimiter = ',', value_parser = parse_switch)]
     without: Vec<Switch>,
-    /// The directory that keeps the best splits for later runs; delete it after changing the search or the simulation
+    /// The directory that keeps the best splits for later runs
     #[arg(long, global = true, default_value = "target/worlds", value_name = "DIRECTORY")]
     splits: PathBuf,
 }

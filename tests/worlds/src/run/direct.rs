@@ -5,11 +5,12 @@ use super::{Call, Id, Run, Way};
 /// A division of the calls among the regions.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Split {
-    /// For each service, the parts of each region's calls that go to each region, out of [`Split::WHOLE`].
+    /// For each service, the parts of each region's calls that go to each region, as weights.
     pub(crate) parts: Vec<Vec<Vec<u8>>>,
 }
 
 impl Split {
+    /// The sum of a region's parts in the search.
     pub(crate) const WHOLE: u8 = 32;
 
     /// Returns the split in which all calls stay in their region.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use isthmus_model::service::affinity::portable_hash;
 
 use super::{Scored, Search, best_splits};
-use crate::run::{PageStart, Split};
+use crate::run::{PageStart, Split, Way, run};
 use crate::score::{Measure, Score};
 use crate::world::World;
 
@@ -23,9 +23,7 @@ impl SplitCache {
 
     /// Returns the best split of `world` for each measure, and searches for them if they are not known.
     pub(crate) fn best_splits(&self, world: &World, arrivals: &[PageStart], no_mesh: &Score) -> [Scored; 2] {
-        // The key changes with the generator, and with most changes of the servers and callers.
-        let key = portable_hash(format!("{world:?}{no_mesh:?}").as_bytes());
-        let path = self.directory.join(format!("{}-{key:016x}", world.seed));
+        let path = self.directory.join(format!("{}-{:016x}", world.seed, key(world, arrivals, no_mesh)));
 
         if let Some(splits) = fs::read(&path).ok().and_then(|bytes| decode(world, &bytes)) {
             let stored = Measure::ALL.map(|measure| {
@@ -33,7 +31,7 @@ impl SplitCache {
                 search.evaluate(splits[measure as usize].clone());
                 search.best(measure).clone()
             });
-            // A split that no longer wins was found in another simulation.
+            // If a stored split harms a region or wins nothing, the file is out of date or damaged.
             if stored.iter().map(|(split, _)| split).eq(&splits) {
                 return stored;
             }
@@ -49,6 +47,14 @@ impl SplitCache {
         }
         best
     }
+}
+
+/// Returns a hash of what the best splits depend on: the world, the search, and how calls fare in and between regions.
+fn key(world: &World, arrivals: &[PageStart], no_mesh: &Score) -> u64 {
+    let regions = world.regions.len();
+    let even = Split { parts: vec![vec![vec![1; regions]; regions]; world.services.len()] };
+    let spread = Score::of(world, arrivals, &run(world, arrivals, Way::Split(&even)));
+    portable_hash(format!("{world:?}{no_mesh:?}{spread:?}{}", include_str!("../search.rs")).as_bytes())
 }
 
 /// Returns `None` if the file was cut short, as when a run is interrupted.
