@@ -5,7 +5,7 @@ use std::fs;
 use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
-use crate::federation::{Cluster, copy, settled, start, text};
+use crate::federation::{Cluster, STEADY_LEADER, copy, settled, start, start_with, text};
 use crate::workload::{Mesh, Offer, manifests};
 
 /// Runs `isthmus registry recover`; its output is kept under `name`.
@@ -103,17 +103,11 @@ async fn voter_that_discarded_its_registry_must_rejoin_with_a_new_token() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
-    let [east, west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
-    eu.crash().await;
-    copy(&eu.path("data"), &eu.path("earlier"));
-    eu.start(None);
-    settled(&eu, 3).await;
-    east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported));
-    eu.sees("reviews", "us-east", 1).await;
-
-    roll_back(&mut eu).await;
+    // Only the leader that got the acknowledgement can notice the rollback.
+    let [east, west, mut eu] = start_with(["us-east", "us-west", "eu-central"], STEADY_LEADER).await;
+    forget_an_export(&mut eu, &east).await;
     // A membership change makes the leader reconnect to all replicas.
-    let mut south = Cluster::new("ap-south", "");
+    let mut south = Cluster::new("ap-south", STEADY_LEADER);
     south.start(Some(&east.join_token("ap-south").await));
     south.ready().await;
     for start in ["at once", "and after a restart"] {
@@ -134,6 +128,42 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
         settled(cluster, 4).await;
     }
     eu.sees("reviews", "us-east", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_gateway_that_was_rolled_back_catches_up_under_a_new_leader() {
+    let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
+    forget_an_export(&mut eu, &east).await;
+    let agreed = east.revision().await;
+    // Whichever leads afterwards knows nothing of what eu-central acknowledged.
+    for cluster in [&mut east, &mut west] {
+        cluster.crash().await;
+        cluster.start(None);
+        cluster.ready().await;
+    }
+
+    eu.start(None);
+    eu.sees("reviews", "us-east", 1).await;
+    wait_until("eu-central to catch up", async || eu.revision().await >= agreed).await;
+
+    // It still votes: without it, us-east alone could not write.
+    west.crash().await;
+    let create_token = ["token", "create", "--cluster", "ap-south"];
+    wait_until("a write", async || east.cli(create_token).await.status.success()).await;
+    assert!(!eu.process().stderr().contains("was rolled back"), "{}", eu.process().stderr());
+}
+
+/// Lets `voter` acknowledge an export of `exporter`, then kills it and rolls it back to before that export.
+async fn forget_an_export(voter: &mut Cluster, exporter: &Cluster) {
+    voter.crash().await;
+    copy(&voter.path("data"), &voter.path("earlier"));
+    voter.start(None);
+    settled(voter, 3).await;
+
+    exporter.write("reviews.yaml", &manifests("reviews", &[exporter.host(20)], Mesh::None, Offer::Exported));
+    voter.sees("reviews", exporter.name, 1).await;
+    roll_back(voter).await;
 }
 
 /// Kills the gateway and replaces its data directory with the copy in `earlier`.
