@@ -35,7 +35,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::backup::{backup, keygen};
-use crate::federation::{Cluster, DOMAIN, port, settled_revision, start};
+use crate::federation::{Cluster, DOMAIN, STEADY_LEADER, port, settled_revision, start, start_with};
 use crate::hostile::takes_session;
 use crate::takeover::wait_for_keepers;
 use crate::workload::{Client, INBOUND, Workload, answers_from};
@@ -314,7 +314,8 @@ async fn propose(compromised: &Cluster, channel: &Channel, command: &Command) ->
 /// A compromised gateway of us-west, with its own certificate, can change the state of us-west but not that of us-east.
 #[tokio::test(flavor = "multi_thread")]
 async fn compromised_gateway_cannot_impersonate_or_modify_another_cluster() {
-    let [east, west, _central] = start(["us-east", "us-west", "eu-central"]).await;
+    // The messages below go to us-east as the leader, and an election would look like their effect.
+    let [east, west, _central] = start_with(["us-east", "us-west", "eu-central"], STEADY_LEADER).await;
     let _details = Workload::exported(&east, "details", 20).await;
     west.sees("details", "us-east", 1).await;
     let channel = as_gateway_of(&west, &east);

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use futures_util::future::select_all;
 use isthmus_tests::harness::dns::RecordType;
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_for, wait_until};
 use isthmus_tests::wan::RoutedWan;
 use tokio::runtime::Builder;
 
@@ -61,23 +61,25 @@ async fn one_agrees(halves: &mut [Half<'_>; 2]) -> BTreeSet<String> {
         let (one, other) = tokio::join!(mint(half.caller), mint(half.callee));
         [one, other]
     };
-    let mut minted = BTreeSet::new();
-    wait_until("a half to agree on something", async || {
+    let mut tokens = wait_for("a half to agree on something", async || {
         let (one, other) = tokio::join!(write(&halves[0]), write(&halves[1]));
-        minted.extend(one.into_iter().chain(other).flatten());
-        !minted.is_empty()
+        one.iter().chain(&other).any(Option::is_some).then_some([one, other])
     })
     .await;
-    println!("the halves are apart; one of them agreed on {} writes within {:?}", minted.len(), parted.elapsed());
-    let stale = async |half: &Half<'_>| half.caller.status().await["registry"]["stale_for_ms"].as_u64().is_some();
-    wait_until("a half to say that it is without a quorum", async || {
-        stale(&halves[0]).await || stale(&halves[1]).await
-    })
-    .await;
-    if stale(&halves[0]).await {
+    if tokens[0] == [None, None] {
         halves.reverse();
+        tokens.reverse();
     }
-    assert!(!stale(&halves[0]).await, "one half has a quorum");
+    let [majority, minority] = tokens;
+    assert_eq!(minority, [None, None], "only one half has a quorum");
+    let mut minted: BTreeSet<String> = majority.into_iter().flatten().collect();
+    println!("the halves are apart; one of them agreed on {} writes within {:?}", minted.len(), parted.elapsed());
+
+    let stale = async |half: &Half<'_>| half.caller.status().await["registry"]["stale_for_ms"].as_u64().is_some();
+    wait_until("only the other half to say that it is without a quorum", async || {
+        !stale(&halves[0]).await && stale(&halves[1]).await
+    })
+    .await;
     let (majority, minority) = tokio::join!(write(&halves[0]), write(&halves[1]));
     assert_eq!(minority, [None, None], "there is no quorum here");
     minted.extend(majority.map(|id| id.expect("confirmed")));

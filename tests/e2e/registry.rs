@@ -84,6 +84,21 @@ async fn no_committed_write_is_lost_when_any_gateway_is_killed() {
     wait_until("all replicas to be at the same revision", same).await;
 }
 
+async fn leader_among<'a>(clusters: &[&'a Cluster]) -> Option<&'a Cluster> {
+    for cluster in clusters {
+        if cluster.status().await["registry"]["role"] == "leader" {
+            return Some(cluster);
+        }
+    }
+    None
+}
+
+/// The number of voters that may still fail, which only the leader has as a metric.
+async fn quorum_margin(clusters: &[&Cluster]) -> Option<f64> {
+    let leader = leader_among(clusters).await?;
+    metric(leader.at(port::METRICS), "isthmus_registry_quorum_margin", "").await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_down() {
@@ -93,8 +108,7 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     let client = Client::run(&east, "productpage", 30).await;
     answers_from(client.outbound(), "details", "us-west").await;
 
-    let margin = async || metric(east.at(port::METRICS), "isthmus_registry_quorum_margin", "").await;
-    wait_until("one voter to be spare", async || margin().await == Some(1.0)).await;
+    wait_until("one voter to be spare", async || quorum_margin(&[&east, &west, &eu]).await == Some(1.0)).await;
 
     // One down: reads and writes go on, also where the leader was.
     eu.crash().await;
@@ -105,17 +119,21 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     })
     .await;
     assert!(agreed(&west).await.0.contains(&token));
-    let status = wait_for("the gateway to be seen as down", async || {
+    wait_until("the gateway to be seen as down, under a leader with a quorum", async || {
         let status = east.status().await;
-        (status["clusters"]["down"] == 1).then_some(status)
+        let registry = &status["registry"];
+        status["clusters"]["down"] == 1 && registry["stale_since"].is_null() && !registry["leader"].is_null()
     })
     .await;
-    assert!(status["registry"]["stale_since"].is_null() && !status["registry"]["leader"].is_null(), "{status}");
 
-    wait_until("no voter to be spare", async || margin().await == Some(0.0)).await;
-    let view = east.ask(["registry", "show"]).await;
-    let gone = view["replicas"].as_array().expect("a list").iter().find(|one| one["member"]["cluster"] == "eu-central");
-    assert!(gone.is_some_and(|gone| gone["lag_entries"].as_u64() > Some(0)), "{view}");
+    wait_until("no voter to be spare", async || quorum_margin(&[&east, &west]).await == Some(0.0)).await;
+    wait_until("the leader to show that eu-central lags", async || {
+        let Some(leader) = leader_among(&[&east, &west]).await else { return false };
+        let view = leader.ask(["registry", "show"]).await;
+        let lags = |one: &Value| one["member"]["cluster"] == "eu-central" && one["lag_entries"].as_u64() > Some(0);
+        view["replicas"].as_array().expect("a list").iter().any(lags)
+    })
+    .await;
 
     // Two down: there is no quorum, which is reported with its duration.
     west.crash().await;
@@ -133,7 +151,9 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     let refused = east.cli(["token", "create", "--cluster", "ap-south"]).await;
     let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("no leader is known") && stderr.contains("a majority of gateways"), "{stderr}");
+    // If another gateway led last, the message names that one.
+    let has_cause = ["no leader is known", "(us-west at "].iter().any(|cause| stderr.contains(cause));
+    assert!(has_cause && stderr.contains("a majority of gateways"), "{stderr}");
 
     // Traffic, DNS and the sidecars' certificates need no quorum.
     for service in ["reviews", "details", "ratings"] {
