@@ -21,7 +21,7 @@ pub(crate) fn binary() -> &'static str {
 /// The federation's domain.
 pub(crate) const DOMAIN: &str = "acme.mesh";
 /// The configuration for a test that needs the founder to stay the leader. With the usual timeouts, a machine that
-/// stalls for a second causes an election.
+/// stalls for a second causes an election. With these, `stale_since` also takes a minute to appear.
 pub(crate) const STEADY_LEADER: &str = "raft: {heartbeat: 300ms, election_min: 59s, election_max: 60s}";
 /// The gateway's host number in its cluster's block.
 const GATEWAY_HOST: u8 = 1;

@@ -132,11 +132,11 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_gateway_that_was_rolled_back_catches_up_under_a_new_leader() {
+async fn a_gateway_that_was_rolled_back_catches_up_if_its_leader_has_restarted() {
     let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     forget_an_export(&mut eu, &east).await;
     let agreed = east.revision().await;
-    // Whichever leads afterwards knows nothing of what eu-central acknowledged.
+    // A restart clears the leader's record of eu-central's acknowledgements. Either gateway may be the leader.
     for cluster in [&mut east, &mut west] {
         cluster.crash().await;
         cluster.start(None);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use isthmus_tests::harness::dns::RecordType;
-use isthmus_tests::harness::{wait_for, wait_until};
+use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::federation::{Cluster, host, metric, port, settled, start, start_with, text};
@@ -96,7 +96,9 @@ async fn leader_among<'a>(clusters: &[&'a Cluster]) -> Option<&'a Cluster> {
 /// The number of voters that may still fail, which only the leader has as a metric.
 async fn quorum_margin(clusters: &[&Cluster]) -> Option<f64> {
     let leader = leader_among(clusters).await?;
-    metric(leader.at(port::METRICS), "isthmus_registry_quorum_margin", "").await
+    let metrics = http::get(leader.at(port::METRICS), "/metrics").await.ok()?.body;
+    let sample = metrics.lines().find(|line| line.starts_with("isthmus_registry_quorum_margin"))?;
+    sample.rsplit(' ').next()?.parse().ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +153,7 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     let refused = east.cli(["token", "create", "--cluster", "ap-south"]).await;
     let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{stderr}");
-    // If another gateway led last, the message names that one.
+    // If us-west was the last leader, the message names it.
     let has_cause = ["no leader is known", "(us-west at "].iter().any(|cause| stderr.contains(cause));
     assert!(has_cause && stderr.contains("a majority of gateways"), "{stderr}");
 

@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::federation::{Cluster, port, settled, start};
-use crate::registry::mint;
 use crate::workload::{Client, HTTP, answers_from, application, call};
 
 const MCS: &str = "multicluster.x-k8s.io/v1beta1";
@@ -162,7 +161,10 @@ async fn a_gateway_that_has_lost_the_api_leaves_exports_to_its_sibling_and_rever
     // Alone, the oldest gateway does not bring `reviews` back.
     sibling.process().terminate().expect("it runs");
     sibling.wait_until_drained().await;
-    wait_until("the oldest gateway to commit a write", async || mint(&oldest).await.is_some()).await;
+    let create_token = ["token", "create", "--workload", "shop/reviews"];
+    wait_until("the oldest gateway to commit a write", async || oldest.cli(create_token).await.status.success()).await;
+    let written = oldest.revision().await;
+    wait_until("us-west to apply it", async || west.revision().await >= written).await;
     assert_eq!(services_at(&west).await, ["shop/details"]);
 
     // With the API, it writes again.
