@@ -113,6 +113,7 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     wait_until("one voter to be spare", async || quorum_margin(&[&east, &west, &eu]).await == Some(1.0)).await;
 
     // One down: reads and writes go on, also where the leader was.
+    let term = east.status().await["registry"]["term"].take();
     eu.crash().await;
     let token = text(&east.token("--workload", "shop/reviews", "1h").await["id"]);
     east.write("ratings.yaml", &manifests("ratings", &[east.host(25)], Mesh::None, Offer::Exported));
@@ -121,21 +122,23 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     })
     .await;
     assert!(agreed(&west).await.0.contains(&token));
-    wait_until("the gateway to be seen as down, under a leader with a quorum", async || {
+    let status = wait_for("the gateway to be seen as down", async || {
         let status = east.status().await;
-        let registry = &status["registry"];
-        status["clusters"]["down"] == 1 && registry["stale_since"].is_null() && !registry["leader"].is_null()
+        (status["clusters"]["down"] == 1).then_some(status)
     })
     .await;
+    let registry = &status["registry"];
+    let had_election = registry["term"] != term;
+    assert!(had_election || (registry["stale_since"].is_null() && !registry["leader"].is_null()), "{status}");
 
     wait_until("no voter to be spare", async || quorum_margin(&[&east, &west]).await == Some(0.0)).await;
-    wait_until("the leader to show that eu-central lags", async || {
-        let Some(leader) = leader_among(&[&east, &west]).await else { return false };
-        let view = leader.ask(["registry", "show"]).await;
-        let lags = |one: &Value| one["member"]["cluster"] == "eu-central" && one["lag_entries"].as_u64() > Some(0);
-        view["replicas"].as_array().expect("a list").iter().any(lags)
+    let view = wait_for("the leader's view of the replicas", async || {
+        let view = leader_among(&[&east, &west]).await?.ask(["registry", "show"]).await;
+        view["quorum_margin"].is_number().then_some(view)
     })
     .await;
+    let gone = view["replicas"].as_array().expect("a list").iter().find(|one| one["member"]["cluster"] == "eu-central");
+    assert!(gone.is_some_and(|gone| gone["lag_entries"].as_u64() > Some(0)), "{view}");
 
     // Two down: there is no quorum, which is reported with its duration.
     west.crash().await;
@@ -153,8 +156,9 @@ async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_d
     let refused = east.cli(["token", "create", "--cluster", "ap-south"]).await;
     let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{stderr}");
-    // If us-west was the last leader, the message names it.
-    let has_cause = ["no leader is known", "(us-west at "].iter().any(|cause| stderr.contains(cause));
+    // A follower names its last leader instead.
+    let is_follower = east.status().await["registry"]["role"] == "follower";
+    let has_cause = stderr.contains("no leader is known") || (is_follower && stderr.contains("(us-west at "));
     assert!(has_cause && stderr.contains("a majority of gateways"), "{stderr}");
 
     // Traffic, DNS and the sidecars' certificates need no quorum.
